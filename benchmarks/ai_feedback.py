@@ -27,10 +27,10 @@ from benchmarks.intervals import Floats, over_seeds
 from benchmarks.seeds import LongStudy, SeededStudy
 from benchmarks.writer import train, writer
 from preftune.cli.api.data import read
-from preftune.cli.main import run
 from preftune.cli.api.scoring import score
+from preftune.cli.main import run
 from preftune.data.records import Example
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from recipes import critiques
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
@@ -172,7 +172,7 @@ class Study(SeededStudy):
                 first, second = record.responses
                 right.append(agrees((first.text, second.text), first.score - second.score))
             found = {"labels": label_accuracy(read(output).examples), "right": right}
-            replace_file(file, json.dumps(found).encode())
+            write_atomically(file, json.dumps(found).encode())
             print(f"seed {seed}, {name}: labels {found['labels']:.3f}, model {np.mean(right):.3f}", flush=True)
         kept: dict[str, Any] = json.loads(file.read_text())
         return kept

@@ -29,8 +29,8 @@ from benchmarks.ai_feedback import (
 )
 from benchmarks.intervals import over_seeds
 from benchmarks.study_page import MET, fill, percent, points, svg, wrapped
-from preftune.evaluation.reports.charts import INK, SERIES, STYLE
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, SERIES_COLORS, STYLE
+from preftune.runs.durable import write_atomically
 
 PAGE, FIGURE = "ai-feedback.md", "ai-feedback.svg"
 NAMES = {"both": "both orders", "one": "one order, same pairs", "one twice": "one order, twice the pairs"}
@@ -41,7 +41,7 @@ Interval = tuple[float, float, float]
 
 def write(found: Results, docs: Path) -> Path:
     """Fill the page between its markers, and write the figure."""
-    replace_file(docs / FIGURE, figure(found).encode())
+    write_atomically(docs / FIGURE, figure(found).encode())
     return fill(docs / PAGE, text(found))
 
 
@@ -143,7 +143,7 @@ def figure(found: Results) -> str:
                 range(ROUNDS + 1),
                 values[:, 0],
                 _reach(values),
-                color=SERIES[measure],
+                color=SERIES_COLORS[measure],
                 marker="o",
                 markersize=4,
                 elinewidth=1,
@@ -153,7 +153,7 @@ def figure(found: Results) -> str:
             axes.set_ylim(0, None if not measure else 1.05)
             axes.set_title(title, color=INK, fontsize=10)
         values = np.array([over_seeds(accuracy(found, name)) for name in ARMS])
-        models.barh(range(len(ARMS)), values[:, 0], height=0.55, color=SERIES[: len(ARMS)])
+        models.barh(range(len(ARMS)), values[:, 0], height=0.55, color=SERIES_COLORS[: len(ARMS)])
         models.errorbar(values[:, 0], range(len(ARMS)), xerr=_reach(values), fmt="none", ecolor=INK, elinewidth=1)
         models.set_yticks(range(len(ARMS)), [NAMES[name].replace(", ", ",\n") for name in ARMS])
         models.invert_yaxis()

@@ -21,7 +21,7 @@ from benchmarks.studies.study import table
 from benchmarks.study_page import ending, fill, percent, points, wrapped
 from benchmarks.writer import train
 from preftune.data import formats
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
 
@@ -56,7 +56,7 @@ class Study(SeededStudy):
             file = place / f"{arm}.json"
             if not file.exists():
                 model = start if arm == "before" else self.trained(arm, place, start, seed)
-                replace_file(file, json.dumps(good(model, held_out)).encode())
+                write_atomically(file, json.dumps(good(model, held_out)).encode())
             found[arm] = json.loads(file.read_text())
             print(f"seed {seed}, {arm}: {np.mean(found[arm]):.2f}", flush=True)
         return {**found, "item_ids": [one.question for one in held_out]}

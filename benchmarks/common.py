@@ -17,8 +17,8 @@ from typing import Any
 import torch
 
 import preftune
-from preftune.cli.preload import allocator, environment
-from preftune.config.file import load as load_config
+from preftune.cli.preload import build_preload_environment, find_allocator_library
+from preftune.config.file import load_config
 from preftune.config.run import RunConfig
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord
@@ -29,10 +29,10 @@ from preftune.models.open import open_policy
 from preftune.models.save import save_model
 from preftune.runs.device import compute_dtype, find_device
 from preftune.runs.distributed import Processes
-from preftune.training.learner import Learner, Schedule
+from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference
-from preftune.training.setup import open_model
+from preftune.training.setup import load_trainable_model
 
 ROOT = Path(__file__).resolve().parents[1]
 HH = ROOT / ".." / "shared" / "data" / "hh" / "helpful_base_train.jsonl.gz"
@@ -77,7 +77,7 @@ def under(allocators: str) -> list[bool]:
     """Return whether to preload mimalloc for each entry of `mimalloc,system`, or only False if there is no choice."""
     if odd := set(allocators.split(",")) - {"mimalloc", "system"}:
         raise SystemExit(f"--allocators {allocators}: {odd.pop()} is none of mimalloc, system")
-    if allocator() is None or torch.cuda.is_available():
+    if find_allocator_library() is None or torch.cuda.is_available():
         return [False]
     return [name == "mimalloc" for name in allocators.split(",")]
 
@@ -102,7 +102,7 @@ def settled_precision(wanted: str) -> str:
 
 def unpack(model: str, folder: Path) -> tuple[ChatTokenizer, Any]:
     """Save the model to a plain directory that both sides load, and return its tokenizer and config."""
-    tokenizer, language_model = load.load_tokenizer(load.locate(model)), open_policy(model)
+    tokenizer, language_model = load.load_tokenizer(load.locate_model(model)), open_policy(model)
     save_model(language_model, tokenizer, folder)
     return tokenizer, language_model.hf.config
 
@@ -115,7 +115,7 @@ def configured(method: Method, **settings: Any) -> RunConfig:
 def with_optimizer(learner: Learner, steps: int) -> Learner:
     """Give the learner the optimizer that all sides use, and return it."""
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
-    learner.schedule = Schedule(1e-6, steps, 0.0, "constant")
+    learner.schedule = LearningRateSchedule(1e-6, steps, 0.0, "constant")
     return learner
 
 
@@ -129,7 +129,7 @@ def our_learner(
         Processes.join(),
     )
     torch.manual_seed(0)
-    trained = open_model(method.loss, config, load.locate(config.model), compute, world.device)
+    trained = load_trainable_model(method.loss, config, load.locate_model(config.model), compute, world.device)
     learner = Learner(method.loss, config.method, trained, world, budget)
     if method.reference(config.method):
         learner.reference = LiveReference(open_policy(config.model, compute=compute, device=world.device, frozen=True))
@@ -174,9 +174,9 @@ def own_process(module: str, words: Sequence[str], *, mimalloc: bool) -> dict[st
     command = [sys.executable, "-m", module, *words]
     env = {**os.environ, "HF_HUB_OFFLINE": "1", "TOKENIZERS_PARALLELISM": "false"}
     env.pop("LD_PRELOAD", None)
-    library = allocator()
+    library = find_allocator_library()
     if mimalloc and library is not None:
-        env = environment(env, library)
+        env = build_preload_environment(env, library)
     done = subprocess.run(command, env=env, capture_output=True, text=True, cwd=ROOT)
     if done.returncode == -signal.SIGKILL:
         return {}

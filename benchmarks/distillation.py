@@ -25,12 +25,12 @@ from benchmarks.study_page import ending, fill, percent, wrapped
 from benchmarks.writer import train
 from preftune.data import formats
 from preftune.data.records import Example, Message
-from preftune.experiments.quickstart.answers import FRIENDLY, generate
+from preftune.experiments.quickstart.answers import TONE_RULE, generate_answers
 from preftune.models import load
 from preftune.models.open import open_policy
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from preftune.runs.metrics import METRICS_FILE, read_metrics
-from preftune.training.online.teacher import NOTES
+from preftune.training.online.teacher import HINT_TEMPLATES
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
 
@@ -92,7 +92,7 @@ class Study(SeededStudy):
                 f"seed {seed}, {name}: {', '.join(f'{one} {np.mean(values):.2f}' for one, values in result.items())}",
                 flush=True,
             )
-            replace_file(file, json.dumps(result).encode())
+            write_atomically(file, json.dumps(result).encode())
         return dict(json.loads(file.read_text()))
 
     def taught(
@@ -142,7 +142,7 @@ class Study(SeededStudy):
         formats.write(plain, file)
         return file, sum(
             one.response_tokens
-            for one in load.load_tokenizer(load.locate(str(teacher))).tokenize(plain, None).tokenized
+            for one in load.load_tokenizer(load.locate_model(str(teacher))).tokenize(plain, None).tokenized
         )
 
 
@@ -155,7 +155,7 @@ def split_questions(seed: int, held_out: int) -> tuple[list[Example], list[Examp
 def _asked(question: Example, guideline: str = "", comment: str = "") -> Example:
     """Return the question with the teacher's context and without responses."""
     assert isinstance(question.prompt, str)
-    note = "\n\n" + NOTES["comment"].format(comment=comment) if comment else ""
+    note = "\n\n" + HINT_TEMPLATES["comment"].format(comment=comment) if comment else ""
     turns = (Message("system", guideline),) * bool(guideline) + (Message("user", question.prompt + note),)
     return replace(question, id="", prompt=turns, responses=(), comparisons=())
 
@@ -163,9 +163,11 @@ def _asked(question: Example, guideline: str = "", comment: str = "") -> Example
 def good(model: Path, questions: Sequence[Example], guideline: str = "", comment: str = "") -> list[float]:
     """Score each answer with the quickstart's friendliness rule: 1 or 0."""
     prompts = [_asked(one, guideline, comment).prompt for one in questions]
-    tokenizer = load.load_tokenizer(load.locate(str(model)))
-    written = generate(open_policy(str(model), compute=torch.float32), tokenizer, prompts, max_new_tokens=LONGEST)
-    return [float(mark == FRIENDLY.good) for mark in FRIENDLY.marks(written, questions)]
+    tokenizer = load.load_tokenizer(load.locate_model(str(model)))
+    written = generate_answers(
+        open_policy(str(model), compute=torch.float32), tokenizer, prompts, max_new_tokens=LONGEST
+    )
+    return [float(mark == TONE_RULE.good) for mark in TONE_RULE.marks(written, questions)]
 
 
 # --- metrics ----------------------------------------------------------------------------------------------------------

@@ -22,11 +22,11 @@ from benchmarks.intervals import estimate_rate
 from benchmarks.seeds import LongStudy, Results, SeededStudy
 from benchmarks.studies.study import table
 from benchmarks.study_page import FIXED_TEST_SET, ending, fill, percent
-from preftune.data.facts import open_facts
+from preftune.data.facts import open_retriever
 from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example
-from preftune.experiments.know.knowledge import Recalled, lessons
-from preftune.judges.backed import backed
+from preftune.experiments.know.knowledge import QuestionProbe, build_abstention_data
+from preftune.judges.backed import replace_if_ungrounded
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
 
@@ -82,7 +82,9 @@ class Study(SeededStudy):
         arm, checked, _ = arm.partition(CHECKED)
         start = partial(self.trained, name, company, seed) if arm == TRAINED else lambda: MODELS[name]
         answers = self.answers(start, name, company, arm + f", seed {seed}" * (arm == TRAINED))
-        return [Recalled(as_sent(one, company) if checked else one, open_facts(company)).shares for one in answers]
+        return [
+            QuestionProbe(as_sent(one, company) if checked else one, open_retriever(company)).shares for one in answers
+        ]
 
     def answers(self, model: Callable[[], Any], name: str, company: str, arm: str) -> Sequence[Example]:
         """Return the model's answers, cached so that they can be re-scored without training."""
@@ -99,7 +101,7 @@ class Study(SeededStudy):
         run = self.place(seed) / f"{name}-{short(other)}"
         if not (run / "final").is_dir():
             own = self.answers(lambda: MODELS[name], name, other, WITH_FACTS)
-            learned = lessons([Recalled(one, open_facts(other)) for one in own])
+            learned = build_abstention_data([QuestionProbe(one, open_retriever(other)) for one in own])
             preftune.train("sft", model=MODELS[name], data=learned, output=run, seed=seed, **LEARNS)
         return run / "final"
 
@@ -114,7 +116,11 @@ def as_sent(answered: Example, company: str) -> Example:
     (response,) = answered.responses
     return replace(
         answered,
-        responses=(replace(response, text=backed(open_facts(company), as_turns(answered.prompt), response.text)),),
+        responses=(
+            replace(
+                response, text=replace_if_ungrounded(open_retriever(company), as_turns(answered.prompt), response.text)
+            ),
+        ),
     )
 
 

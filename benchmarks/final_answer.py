@@ -53,9 +53,9 @@ def read_rows(path: Path) -> Iterator[Row]:
 
 
 def check_with_preftune(row: Row) -> bool:
-    from preftune.judges.answers import is_right
+    from preftune.judges.answers import is_correct_answer
 
-    return is_right(row.response, row.reference, row.prompt)
+    return is_correct_answer(row.response, row.reference, row.prompt)
 
 
 def check_with_math_verify(row: Row) -> bool:

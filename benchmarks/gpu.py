@@ -29,24 +29,24 @@ from torch import nn
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.hardware_page import PAGE, SHAPES, SIZES
-from preftune.cli.words import resolve
-from preftune.data.packing.batch import Layout
+from preftune.cli.words import resolve_arguments
+from preftune.data.packing.batch import PackedLayout
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.methods import METHODS
-from preftune.models.attention import NAME, PackedPlan, attention
-from preftune.models.fused import fuse
-from preftune.models.lora import Adapter
-from preftune.models.policy import LanguageModel, freeze
-from preftune.runs.device import CPU, compute_dtype, find_device, memory
+from preftune.models.attention import PACKED_ATTENTION_NAME, PackedPlan, attention
+from preftune.models.fused import enable_fused_kernels
+from preftune.models.lora import LoraAdapter
+from preftune.models.policy import LanguageModel, freeze_model
+from preftune.runs.device import CPU, compute_dtype, find_device, get_memory_info
 from preftune.runs.distributed import Processes
 from preftune.runs.progress import peak_memory
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling
-from preftune.sampling.transfer import shared_memory
-from preftune.training.learner import Learner, Schedule
-from preftune.training.memory import estimate
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams
+from preftune.sampling.transfer import allocate_ipc_buffer
+from preftune.training.learner import Learner, LearningRateSchedule
+from preftune.training.memory import estimate_memory
 from preftune.training.optimizer import make_optimizer
-from preftune.training.plan import RESERVED
+from preftune.training.plan import CUDA_RESERVED_BYTES
 from preftune.training.reference import LiveReference
 from tests import tiny
 
@@ -81,7 +81,7 @@ class Place:
         """Return the bytes available to a run. There is no limit on a CPU."""
         if self.device.type == "cpu":
             return float("inf")
-        return memory(self.device)[1] - RESERVED
+        return get_memory_info(self.device)[1] - CUDA_RESERVED_BYTES
 
     def wait(self) -> None:
         """Wait until the GPU has finished all queued work."""
@@ -113,16 +113,18 @@ def random_model(name: str, place: Place, *, frozen: bool = False) -> LanguageMo
     torch.manual_seed(0)
     dtype = place.compute if frozen else torch.float32
     with CPU if place.tiny else place.device:  # a tiny one has the same weights everywhere
-        inner = AutoModelForCausalLM.from_config(architecture(name, place.tiny), attn_implementation=NAME, dtype=dtype)
+        inner = AutoModelForCausalLM.from_config(
+            architecture(name, place.tiny), attn_implementation=PACKED_ATTENTION_NAME, dtype=dtype
+        )
     for module in inner.modules():
         for key, parameter in () if type(module) is nn.Linear else list(module.named_parameters(recurse=False)):
             setattr(module, key, nn.Parameter(parameter.detach().float()))
     inner.to(place.device)
     inner.tie_weights()
-    if notice := fuse(inner, place.device):
+    if notice := enable_fused_kernels(inner, place.device):
         print(notice, file=sys.stderr)
     if frozen:
-        freeze(inner, place.compute)
+        freeze_model(inner, place.compute)
     return LanguageModel(inner.eval(), compute=place.compute)
 
 
@@ -145,7 +147,7 @@ def pairs(count: int, place: Place, seed: int = 0) -> list[TokenizedRecord]:
 
 def check_attention(place: Place) -> dict[str, Any]:
     """Return the largest relative difference, forward and backward, between attention here and in fp32 on the CPU."""
-    layout = Layout(((300, (130, 77, 201)), (90, (33, 260))), 40)
+    layout = PackedLayout(((300, (130, 77, 201)), (90, (33, 260))), 40)
     tokens = layout.shared + sum(layout.own)
     gaps = {}
     for name, heads, groups, width, window, cap in (("Llama", 32, 8, 128, None, None), ("Gemma", 8, 4, 256, 256, 50.0)):
@@ -169,7 +171,7 @@ def learner_of(name: str, place: Place, *, lora: bool) -> Learner:
     """Build a DPO learner for a model with random weights."""
     model = random_model(name, place, frozen=lora)
     if lora:
-        model.backbone.adapter = Adapter(model.hf, rank=16, alpha=32, dropout=0.0, targets="all-linear")
+        model.backbone.adapter = LoraAdapter(model.hf, rank=16, alpha=32, dropout=0.0, targets="all-linear")
         model.to(place.device)
         reference = LiveReference(model, model.backbone.adapter.off)
     else:
@@ -179,7 +181,7 @@ def learner_of(name: str, place: Place, *, lora: bool) -> Learner:
     tokens = PAIRS * (PROMPT + 2 * RESPONSE)
     learner = Learner(method.loss, method.options(), model, Processes(place.device), tokens, reference=reference)
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
-    learner.schedule = Schedule(1e-6, 100, 0.0, "constant")
+    learner.schedule = LearningRateSchedule(1e-6, 100, 0.0, "constant")
     return learner
 
 
@@ -188,8 +190,8 @@ def planned(name: str, place: Place, *, lora: bool) -> float:
     with tempfile.TemporaryDirectory() as folder:
         architecture(name, place.tiny).save_pretrained(folder)
         settings = ["lora.rank=16"] if lora else []
-        _, config = resolve(["dpo", f"model={folder}", "data=none", "output=none", *settings])
-        return estimate(config, pairs(PAIRS, place), place.compute, on_cpu=place.device.type == "cpu").total
+        _, config = resolve_arguments(["dpo", f"model={folder}", "data=none", "output=none", *settings])
+        return estimate_memory(config, pairs(PAIRS, place), place.compute, on_cpu=place.device.type == "cpu").total
 
 
 def train(name: str, place: Place, *, lora: bool) -> dict[str, Any]:
@@ -220,7 +222,7 @@ def same_numbers(place: Place) -> dict[str, Any]:
         done = [learner.step(pairs(PAIRS, where, i), i) for i in range(3)]
         steps.append(np.array([(step.loss, step.grad_norm) for step in done]))
         prompts = [record.prompt.tolist() for record in pairs(4, where)]
-        samples = Engine(learner.model, frozenset()).generate(prompts, 8, Sampling(16))
+        samples = LocalEngine(learner.model, frozenset()).generate(prompts, 8, SamplingParams(16))
         texts.append({(one.prompt, one.number, one.ids) for one in samples})
     gap, same = float(np.abs(steps[1] / steps[0] - 1).max()), len(texts[0] & texts[1]) / len(texts[0])
     return {"gap": gap, "same_responses": same, "right": gap < 1e-3 and same > 0.9}
@@ -259,7 +261,7 @@ def seen_by_another(place: Place) -> dict[str, Any]:
     """Check that another process can read this GPU's memory, which `rollout.vllm.weights=ipc` needs to send weights."""
     if place.device.type != "cuda":
         return {"skipped": "only on GPUs of NVIDIA and AMD"}
-    memory, key = shared_memory(10**6)
+    memory, key = allocate_ipc_buffer(10**6)
     memory.fill_(7)
     place.wait()
     done = subprocess.run([sys.executable, "-c", READER], input=json.dumps(key), capture_output=True, text=True)
@@ -270,13 +272,15 @@ def seen_by_another(place: Place) -> dict[str, Any]:
 
 def sample(name: str, place: Place) -> dict[str, Any]:
     """Measure the built-in engine's tokens per second, with 64 and 256 concurrent responses."""
-    model, sampling = random_model(name, place, frozen=True), Sampling(8 if place.tiny else 128)
+    model, sampling = random_model(name, place, frozen=True), SamplingParams(8 if place.tiny else 128)
     if place.memory < 2 * sum(p.nbytes for p in model.parameters()):
         return {"skipped": "too little memory beside the model"}
 
     def tokens(prompts: int) -> int:
         ids = [record.prompt.tolist() for record in pairs(prompts, place)]
-        return sum(len(one.ids) for one in Engine(model, frozenset(), cache_bytes=4 * 10**9).generate(ids, 8, sampling))
+        return sum(
+            len(one.ids) for one in LocalEngine(model, frozenset(), cache_bytes=4 * 10**9).generate(ids, 8, sampling)
+        )
 
     tokens(1)  # the first call compiles
     speeds = {}

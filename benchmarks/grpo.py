@@ -47,15 +47,15 @@ from benchmarks.common import (
     unpack,
 )
 from benchmarks.dpo import matmul_rate
-from preftune.config.file import load as load_config
+from preftune.config.file import load_config
 from preftune.data import formats
-from preftune.data.packing.order import steps
+from preftune.data.packing.order import iterate_step_indices
 from preftune.data.records import Example, Response
-from preftune.methods import find
+from preftune.methods import find_method
 from preftune.models.open import open_reward_model
 from preftune.models.save import save_model
 from preftune.runs.job import Job
-from preftune.training.loop import Loop
+from preftune.training.loop import TrainingLoop
 from preftune.training.online.prepare import OnlineRun
 from preftune.training.online.steps import OnlineSteps
 
@@ -103,7 +103,7 @@ def judge_of(folder: Path, tokenizer: Any) -> None:
 
 def ours(args: argparse.Namespace) -> dict[str, Any]:
     """Run the steps of `preftune train` one by one, with an engine that has no stop tokens."""
-    method, options = find(args.method), {"kl": 0.04, "missing_eos": "keep"}
+    method, options = find_method(args.method), {"kl": 0.04, "missing_eos": "keep"}
     settings = {
         "model": str(args.folder / "model"),
         "data": str(args.folder / "prompts.jsonl"),
@@ -124,7 +124,7 @@ def ours(args: argparse.Namespace) -> dict[str, Any]:
         run = OnlineRun(method, config, job.world)
         run.tokenizer.turn_ends = frozenset()
         with run.steps(job) as rollouts:
-            Loop(job, rollouts.learner, rollouts)  # creates the optimizer
+            TrainingLoop(job, rollouts.learner, rollouts)  # creates the optimizer
             return measured(args, rollouts)
 
 
@@ -213,7 +213,7 @@ def trl(args: argparse.Namespace) -> dict[str, Any]:
 
     rows = [json.loads(line) for line in (args.folder / "prompts.jsonl").read_text().splitlines()]
     count = args.prompts * args.steps
-    order = [int(i) for chosen, _ in steps(count, args.prompts, 1, 0) for i in chosen]
+    order = [int(i) for chosen, _ in iterate_step_indices(count, args.prompts, 1, 0) for i in chosen]
     whole = args.prompts * args.responses
     arguments = GRPOConfig(
         output_dir=str(args.folder / "scratch"),
@@ -363,7 +363,10 @@ def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, con
         best = min(others, key=lambda side: whole[side])
         print(f"its fastest setting, {best}, takes {whole[best] / whole[PREFTUNE]:.2f}x our time")
     work = operations(
-        config, prompt_tokens, args.prompts * args.responses * args.tokens, find(args.method).policy_gradient.critic
+        config,
+        prompt_tokens,
+        args.prompts * args.responses * args.tokens,
+        find_method(args.method).policy_gradient.critic,
     )
     rate = matmul_rate(args.precision)
     limit = sum(work.values()) / rate

@@ -15,9 +15,9 @@ from typing import Any
 from transformers import AutoConfig
 
 from benchmarks.common import ROOT
-from preftune.cli.words import resolve
-from preftune.training.memory import typical
-from preftune.training.plan import GIB, described, nearest
+from preftune.cli.words import resolve_arguments
+from preftune.training.memory import make_typical_records
+from preftune.training.plan import GIB, describe_gpu_machine, find_fitting_settings
 
 PAGE = ROOT / "docs" / "reference" / "gpus.md"
 QWEN = {"model_type": "qwen2", "vocab_size": 152064, "tie_word_embeddings": False}
@@ -74,9 +74,9 @@ def hardware() -> str:
             sizes = dict(zip(SIZES, shape.pop("sizes"), strict=True))
             place = Path(folder) / name
             AutoConfig.for_model(shape.pop("model_type"), **shape, **sizes).save_pretrained(place)
-            _, config = resolve(["dpo", f"model={place}", "data=none", "output=none", *settings])
-            machine = described(gpus, memory, None)
-            found = nearest(config, machine, typical(config), machine.memory)
+            _, config = resolve_arguments(["dpo", f"model={place}", "data=none", "output=none", *settings])
+            machine = describe_gpu_machine(gpus, memory, None)
+            found = find_fitting_settings(config, machine, make_typical_records(config), machine.memory)
             if found is None:
                 raise SystemExit(f"{name} does not fit {memory} GB")
             words = dict(word.split("=") for word in settings) | found[0]

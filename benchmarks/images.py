@@ -23,9 +23,9 @@ import torch
 from rich.console import Console
 
 from benchmarks.common import ROOT
-from preftune.cli.main import resolve
-from preftune.experiments.images.pipeline import load
-from preftune.runs.durable import replace_file
+from preftune.cli.main import resolve_arguments
+from preftune.experiments.images.pipeline import load_pipeline
+from preftune.runs.durable import write_atomically
 from preftune.training import prepared
 from recipes import shapes
 
@@ -87,13 +87,13 @@ class Study:
         """Run `preftune train` unless it has already finished, and return the model's folder."""
         output = self.folder / name
         words = {**SHARED, **settings, "output": output}
-        found, config = resolve([method, *(f"{key}={value}" for key, value in words.items())])
-        prepared.train(found, config, Console(quiet=True))
+        found, config = resolve_arguments([method, *(f"{key}={value}" for key, value in words.items())])
+        prepared.train_run(found, config, Console(quiet=True))
         return output / "final"
 
     def measure(self, model: Path, seed: int) -> dict[str, list[float]]:
         """Return each sampled image's colour and distance to a perfect image. The noise depends only on the seed."""
-        pipeline = load(model)
+        pipeline = load_pipeline(model)
         pipeline.set_progress_bar_config(disable=True)
         prompts = [list(shapes.SHAPES)[n % len(shapes.SHAPES)] for n in range(DRAWN)]
         pictures = pipeline(
@@ -117,7 +117,7 @@ class Study:
         data = {"model": self.base, "data": self.folder / f"pairs-{seed}.jsonl", "seed": seed}
         model = self.train(method, f"{name}-{seed}", {**data, **settings})
         result = {"name": name, "seed": seed, **self.compared(model, seed), "cpu_seconds": time.process_time() - began}
-        replace_file(file, json.dumps(result).encode())
+        write_atomically(file, json.dumps(result).encode())
         shutil.rmtree(self.folder / f"{name}-{seed}")
         print(f"{name}, seed {seed}: win rate {result['win_rate']:.3f}, valid {result['valid']:.3f}", flush=True)
         return result
@@ -166,7 +166,7 @@ class Study:
             "passed": verdict(dpo, sft),
             "seconds": time.monotonic() - began,
         }
-        replace_file(self.folder / "images.json", json.dumps(found, indent=1).encode())
+        write_atomically(self.folder / "images.json", json.dumps(found, indent=1).encode())
         return found
 
 

@@ -16,8 +16,8 @@ from benchmarks.common import ROOT
 from benchmarks.images import BESIDE, BETAS, DRAWN, GAIN, VALIDITY, WIN_RATE, mean
 from benchmarks.learning_page import interval
 from benchmarks.study_page import MET, fill, svg, wrapped
-from preftune.evaluation.reports.charts import INK, SERIES, STYLE
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, SERIES_COLORS, STYLE
+from preftune.runs.durable import write_atomically
 from recipes import shapes
 
 PAGE, FIGURE, RESULTS = "images.md", "images.svg", "images.json"
@@ -26,8 +26,8 @@ PAGE, FIGURE, RESULTS = "images.md", "images.svg", "images.json"
 def write(results: Path, docs: Path) -> Path:
     """Fill the page between its markers, and write the figure and the underlying numbers."""
     found: dict[str, Any] = json.loads((results / "images.json").read_text())
-    replace_file(docs / RESULTS, json.dumps(found).encode())
-    replace_file(docs / FIGURE, figure(found).encode())
+    write_atomically(docs / RESULTS, json.dumps(found).encode())
+    write_atomically(docs / FIGURE, figure(found).encode())
     return fill(docs / PAGE, text(found))
 
 
@@ -114,7 +114,10 @@ def figure(found: Mapping[str, Any]) -> str:
             colours.bar(at, counts / counts.sum(), color=shapes.COLOURS, width=0.9)
         colours.set_xticks([place * (len(shapes.COLOURS) + 1) + 2.5 for place in range(len(arms))], list(arms))
         colours.set_title("Share of the pictures by colour", color=INK, fontsize=10)
-        for key, name, paint in (("win_rate", "win rate", SERIES[0]), ("valid", "valid pictures", SERIES[1])):
+        for key, name, paint in (
+            ("win_rate", "win rate", SERIES_COLORS[0]),
+            ("valid", "valid pictures", SERIES_COLORS[1]),
+        ):
             betas.plot(BETAS, [one[key] for one in found["tried"]], color=paint, label=name, marker="o", markersize=3)
         betas.set(xscale="log", xlabel="beta", ylim=(0, 1.02))
         betas.set_xticks(BETAS, [str(beta) for beta in BETAS])

@@ -21,8 +21,8 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from preftune.data.packing.batch import Layout
-from preftune.models.attention import PackedPlan, fused_attention, kernel_options
+from preftune.data.packing.batch import PackedLayout
+from preftune.models.attention import PackedPlan, choose_flex_kernel_options, compile_flex_attention
 
 CARDS = {
     "3090": ((8, 6), 82, 101_376),
@@ -33,7 +33,7 @@ CARDS = {
 """Compute capability, multiprocessors, and the shared memory in bytes that a block of threads may ask for."""
 HEADS = {64: (14, 2), 128: (32, 8), 256: (8, 4)}
 """Query and key heads by head dimension: Qwen2.5-0.5B, Llama-3.1-8B, Gemma 2 2B."""
-ROW = Layout(((300, (200, 140)),))
+ROW = PackedLayout(((300, (200, 140)),))
 
 
 def traced(width: int, options: dict[str, int] | None) -> dict[str, tuple[Any, Any]]:
@@ -53,7 +53,7 @@ def traced(width: int, options: dict[str, int] | None) -> dict[str, tuple[Any, A
         "bw_compiler": keep("backward"),
         "decompositions": select_decomp_table(),
     }
-    attend = fused_attention(aot_autograd(**compiler, partition_fn=min_cut_rematerialization_partition))
+    attend = compile_flex_attention(aot_autograd(**compiler, partition_fn=min_cut_rematerialization_partition))
     queries, keys = HEADS[width]
     q, k, v = (
         torch.randn(1, n, sum(ROW.own), width, dtype=torch.bfloat16, requires_grad=True) for n in (queries, keys, keys)
@@ -207,7 +207,7 @@ def main(cards: list[str], widths: list[int]) -> bool:
         permuted  # the original copies data
     )
     inductor.compile_threads, fits = 1, True
-    wanted = [(card, width, kernel_options(width, CARDS[card][2])) for card in cards for width in widths]
+    wanted = [(card, width, choose_flex_kernel_options(width, CARDS[card][2])) for card in cards for width in widths]
     graphs = [traced(width, options) for _, width, options in wanted]  # before the GPU is simulated
     with tempfile.TemporaryDirectory() as folder:
         for (card, width, _), each in zip(wanted, graphs, strict=True):

@@ -43,10 +43,10 @@ from benchmarks.common import (
     with_optimizer,
 )
 from preftune.data import formats
-from preftune.data.packing.batch import Batch, Totals, collate, microbatches
+from preftune.data.packing.batch import Batch, StepTotals, collate, plan_microbatches
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord
-from preftune.methods import Method, Outputs, find
+from preftune.methods import Method, Outputs, find_method
 from preftune.models.open import open_reward_model
 from preftune.models.save import save_model
 from preftune.runs.distributed import Processes
@@ -199,14 +199,14 @@ def make_learner(
 
 def one_side(side: str, args: argparse.Namespace) -> dict[str, Any]:
     """Time the steps of one side."""
-    method = find(args.method)
+    method = find_method(args.method)
     tokenized = trees_of(json.loads(args.rows.read_text()), method)
     learner = make_learner(side, method, args, tokenized, args.precision)
     size = args.prompts_per_step
     steps = [tokenized[i * size : (i + 1) * size] for i in range(args.steps)]
     cuts = []
     for step_records in steps:
-        index_groups = microbatches(step_records, learner.tokens_per_microbatch)
+        index_groups = plan_microbatches(step_records, learner.tokens_per_microbatch)
         cuts.append([[step_records[i] for i in indices] for indices in index_groups])
     tokens = [sum(_tokens(side, cut) for cut in step) for step in cuts]
     return {**timed(learner, steps), "tokens": tokens, "microbatches": [len(cut) for cut in cuts]}
@@ -222,12 +222,14 @@ def _tokens(side: str, tokenized: Sequence[TokenizedRecord]) -> int:
 
 def compare(args: argparse.Namespace) -> dict[str, Any]:
     """Return both sides' fp32 loss on one micro-batch, and the largest relative difference of any gradient."""
-    method = find(args.method)
+    method = find_method(args.method)
     tokenized = trees_of(json.loads(args.rows.read_text())[: args.prompts_per_microbatch], method)
     losses, gradients = [], []
     for side in (PREFTUNE, PLAIN):
         learner = make_learner(side, method, args, tokenized, "fp32")
-        loss, _ = learner.loss(collate(tokenized, Totals.of(tokenized), method.loss.reduction).to(learner.world.device))
+        loss, _ = learner.loss(
+            collate(tokenized, StepTotals.of(tokenized), method.loss.reduction).to(learner.world.device)
+        )
         loss.backward()
         losses.append(loss.item())
         gradients.append(

@@ -31,10 +31,10 @@ from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.methods import METHODS
 from preftune.models import attention, fused
 from preftune.runs.distributed import Processes
-from preftune.training.learner import Learner, Schedule
+from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.online.learner import ActorCritic, OnlineLearner
 from preftune.training.optimizer import make_optimizer
-from preftune.training.sharding import open_everywhere
+from preftune.training.sharding import load_distributed_model
 from tests import second_device as device
 
 aten = torch.ops.aten
@@ -273,12 +273,12 @@ def travelling(microbatches: int, *, each: bool) -> dict[str, int]:
     collectives = {"all_gather_single": "weights", "reduce_scatter_single": "gradients"}
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=GPUS)
     with mock.patch.multiple(dist, **{name: counted(what, getattr(dist, name)) for name, what in collectives.items()}):
-        method, model = METHODS["sft"], open_everywhere(lambda device: random_model(LARGE, place), world, "full")
+        method, model = METHODS["sft"], load_distributed_model(lambda device: random_model(LARGE, place), world, "full")
         assert method.loss is not None
         learner = Learner(method.loss, method.options(), model, world, sum(map(len, pairs(1, place)[0].responses)))
         learner.sync_each_microbatch = each
         learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
-        learner.schedule = Schedule(1e-6, 10)
+        learner.schedule = LearningRateSchedule(1e-6, 10)
         learner.step([one.keep([0]) for one in pairs(microbatches * GPUS, place)], 0)
     dist.destroy_process_group()
     return dict(sent)

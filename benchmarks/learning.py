@@ -22,8 +22,8 @@ import torch
 from benchmarks import learning_page
 from benchmarks.common import ROOT
 from preftune.cli.console import progress_console
-from preftune.cli.main import resolve
-from preftune.runs.durable import replace_file
+from preftune.cli.main import resolve_arguments
+from preftune.runs.durable import write_atomically
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.training import prepared
 from recipes import arithmetic
@@ -113,8 +113,8 @@ class Bench:
         """Run `preftune train` to the end and return its folder."""
         output = self.folder / name
         words = [method, *(f"{key}={value}" for key, value in {**SHARED, **settings, "output": output}.items())]
-        found, config = resolve(words)
-        prepared.train(found, config, progress_console())
+        found, config = resolve_arguments(words)
+        prepared.train_run(found, config, progress_console())
         return output
 
     def start(self) -> Path:
@@ -163,7 +163,7 @@ class Bench:
             "alarm": any(row.get("alarm") for row in rows),
             "seconds": sum(row["seconds"] for row in rows),
         }
-        replace_file(self.result(name), json.dumps(found, indent=1).encode())
+        write_atomically(self.result(name), json.dumps(found, indent=1).encode())
         for part in ("checkpoints", "final", "rollouts"):
             shutil.rmtree(output / part, ignore_errors=True)
 
@@ -183,7 +183,7 @@ class Bench:
         if not self.result("exploited").exists():
             self.exploited()
         found = [json.loads(path.read_text()) for path in sorted((self.folder / "results").glob("*.json"))]
-        replace_file(self.folder / "learning.json", json.dumps(found).encode())
+        write_atomically(self.folder / "learning.json", json.dumps(found).encode())
 
 
 def main() -> None:

@@ -14,9 +14,9 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from scipy import stats
 
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES, STYLE
-from preftune.evaluation.reports.words import duration, fixed, number, share
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS, STYLE
+from preftune.evaluation.reports.words import format_duration, format_fixed, format_number, format_percent
+from preftune.runs.durable import write_atomically
 
 PAGE, FIGURE, RESULTS = "reinforcement-learning.md", "reinforcement-learning.svg", "reinforcement-learning.json"
 EXPLOITED = "exploited"
@@ -38,9 +38,9 @@ def write(results: Path, docs: Path, lines: Mapping[str, str]) -> Path:
         by[name] = [run for run in runs if run["name"] == name]
     if not all(by.values()):
         raise SystemExit(f"not run yet: {', '.join(name for name, found in by.items() if not found)}")
-    replace_file(docs / RESULTS, json.dumps(_rounded(runs)).encode())
-    replace_file(docs / FIGURE, figure(by, lines).encode())
-    replace_file(docs / PAGE, page(by, lines).encode())
+    write_atomically(docs / RESULTS, json.dumps(_rounded(runs)).encode())
+    write_atomically(docs / FIGURE, figure(by, lines).encode())
+    write_atomically(docs / PAGE, page(by, lines).encode())
     return docs / PAGE
 
 
@@ -74,9 +74,9 @@ def _rounded(value: Any) -> Any:
     return round(value, 4) if isinstance(value, float) else value
 
 
-def _said(values: Sequence[float], words: Any = share) -> str:
+def _said(values: Sequence[float], words: Any = format_percent) -> str:
     mean, low, high = interval(values)
-    if words is share:
+    if words is format_percent:
         low, high = max(0.0, low), min(1.0, high)
     if words(low) == words(high):
         return words(mean)
@@ -114,7 +114,7 @@ def page(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
         "lr=2e-3\n"
         "preftune train grpo model=sft/final data=questions.jsonl judge=final_answer output=grpo "
         "rollout.max_new_tokens=6 lr=2e-4\n```\n",
-        f"All runs together took {duration(spent)} on one core of a busy machine. "
+        f"All runs together took {format_duration(spent)} on one core of a busy machine. "
         f"If the command is stopped, the same command continues. All curves: [{RESULTS}]({RESULTS}).\n",
     ]
     return "\n".join(parts)
@@ -133,7 +133,7 @@ def _table(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
             _said([greedy(run) for run in runs]),
             _said([run["rollouts"][0]["score"] for run in runs]),
             _said([late(run) for run in runs]),
-            _said([late(run, "kl_response") for run in runs], fixed),
+            _said([late(run, "kl_response") for run in runs], format_fixed),
             _said([late(run, "finished") for run in runs]),
             f"{sum(run['alarm'] for run in runs)} of {len(runs)}",
         ]
@@ -187,10 +187,10 @@ def _exploited(run: Run, healthy: Sequence[Run]) -> str:
         "Another small policy is trained (`grpo`, no KL penalty) with a judge that counts a letter. "
         "A second judge, the gold judge, is only monitored. It counts the letter too, but subtracts points if the "
         "letter is repeated. Both agree while the letter is rare.\n\n"
-        f"The judge's score always rises, from {number(score[0], 2)} to {number(score[-1], 2)}. "
-        f"The gold score (mean of four rollouts) has its maximum of {number(float(level[peak]), 2)} around rollout "
-        f"{peak + 3} and ends at {number(float(level[-1]), 2)}. The alarm comes after rollout {fired + 1}, when "
-        f"{share(max(0.0, float(lost)))} of the maximum is lost. It tests two things: "
+        f"The judge's score always rises, from {format_number(score[0], 2)} to {format_number(score[-1], 2)}. "
+        f"The gold score (mean of four rollouts) has its maximum of {format_number(float(level[peak]), 2)} around rollout "
+        f"{peak + 3} and ends at {format_number(float(level[-1]), 2)}. The alarm comes after rollout {fired + 1}, when "
+        f"{format_percent(max(0.0, float(lost)))} of the maximum is lost. It tests two things: "
         "whether the gold score fell by more than noise can explain, and the correlation of both scores within the "
         "responses to a prompt (`gold_agreement`). Training raises the gold score only while this correlation is "
         "positive.\n\n"
@@ -221,7 +221,7 @@ def figure(by: Mapping[str, Sequence[Run]], lines: Mapping[str, str]) -> str:
 
 
 def _curves(axes: Axes, by: Mapping[str, Sequence[Run]], lines: Mapping[str, str], title: str) -> None:
-    for (name, what), color in zip(lines.items(), SERIES, strict=False):
+    for (name, what), color in zip(lines.items(), SERIES_COLORS, strict=False):
         runs = by[name]
         rollouts = len(runs[0]["rollouts"])
         steps = [row["step"] for row in runs[0]["evaluations"]]
@@ -238,8 +238,8 @@ def _curves(axes: Axes, by: Mapping[str, Sequence[Run]], lines: Mapping[str, str
 def _gold(axes: Axes, run: Run) -> None:
     rows = run["rollouts"]
     at = np.arange(1, len(rows) + 1)
-    axes.plot(at, [row["score"] for row in rows], color=SERIES[1], label="judge")
-    axes.plot(at, [row["gold"] for row in rows], color=SERIES[0], label="gold")
+    axes.plot(at, [row["score"] for row in rows], color=SERIES_COLORS[1], label="judge")
+    axes.plot(at, [row["gold"] for row in rows], color=SERIES_COLORS[0], label="gold")
     fired = heard(rows) + 1
     axes.axvline(fired, color=MUTED, linestyle="--", linewidth=1)
     axes.annotate("alarm", (fired, axes.get_ylim()[1]), xytext=(4, -10), textcoords="offset points", color=INK)

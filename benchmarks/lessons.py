@@ -24,7 +24,7 @@ from benchmarks.studies.study import table
 from benchmarks.study_page import ending, fill, percent, points
 from preftune.cli.main import run
 from preftune.data import formats
-from preftune.experiments.know.knowledge import QUESTIONS
+from preftune.experiments.know.knowledge import QUESTIONS_FILE
 from recipes.tone import friendly
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
@@ -51,7 +51,9 @@ class Study(SeededStudy):
 
     def measured(self, seed: int) -> dict[str, Any]:
         """Return per-question answer rates: before and after know.yml, and for each model of rlhf.yml."""
-        rows = [json.loads(line) for line in (self.ran("know", seed) / "test" / QUESTIONS).read_text().splitlines()]
+        rows = [
+            json.loads(line) for line in (self.ran("know", seed) / "test" / QUESTIONS_FILE).read_text().splitlines()
+        ]
         knows = [list(row["meta"]["knows"].values()) for row in rows]
         found = {}
         for share in ASKED:

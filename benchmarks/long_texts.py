@@ -18,13 +18,13 @@ import torch
 from transformers import AutoConfig
 
 from benchmarks.hardware_page import SHAPES, SIZES
-from preftune.cli.words import resolve
+from preftune.cli.words import resolve_arguments
 from preftune.methods import SFT
 from preftune.models.open import open_policy
 from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner
-from preftune.training.memory import typical
-from preftune.training.plan import GIB, described, expected
+from preftune.training.memory import make_typical_records
+from preftune.training.plan import GIB, describe_gpu_machine, estimate_process_memory
 from tests import tiny
 from tests.training import processes
 
@@ -85,10 +85,13 @@ def planned(folder: Path, tokens: int, together: int) -> float:
         "gradient_checkpointing=true",
         "shard=none",
     ]
-    _, config = resolve(
+    _, config = resolve_arguments(
         ["sft", f"model={folder / 'large'}", "data=none", "output=none", *words, f"sequence_parallel={together}"]
     )
-    return expected(config, described(together, 80, None), typical(config)).total / GIB
+    return (
+        estimate_process_memory(config, describe_gpu_machine(together, 80, None), make_typical_records(config)).total
+        / GIB
+    )
 
 
 def main() -> None:

@@ -27,13 +27,13 @@ from transformers import AutoModelForCausalLM
 
 import preftune.training.online.prepare
 import preftune.training.records  # noqa: F401
-from preftune.cli.preload import SWITCH, allocator, cuda, environment
-from preftune.cli.words import resolve
-from preftune.models.load import load_tokenizer, locate, read_config
+from preftune.cli.preload import ALLOCATOR_VARIABLE, build_preload_environment, find_allocator_library, has_visible_gpu
+from preftune.cli.words import resolve_arguments
+from preftune.models.load import load_tokenizer, locate_model, read_config
 from preftune.runs.device import compute_dtype, find_device
-from preftune.training.memory import with_layers
-from preftune.training.plan import expected, records_of, this_machine
-from preftune.training.prepared import train
+from preftune.training.memory import truncate_layers
+from preftune.training.plan import estimate_process_memory, load_planning_records, measure_local_machine
+from preftune.training.prepared import train_run
 
 SMALL, WHOLE, LORA, SAVING = "model=small", "model=smollm2", "lora.rank=16", "gradient_checkpointing=true"
 ONLINE = (
@@ -68,9 +68,9 @@ LENGTH = 256
 
 def prepare(folder: Path) -> None:
     """Write the small model and pairs of responses of about 170 tokens each."""
-    whole = locate("smollm2").plain
+    whole = locate_model("smollm2").plain
     torch.manual_seed(0)
-    AutoModelForCausalLM.from_config(with_layers(read_config(whole), 8), dtype=torch.float32).save_pretrained(
+    AutoModelForCausalLM.from_config(truncate_layers(read_config(whole), 8), dtype=torch.float32).save_pretrained(
         folder / "small"
     )
     load_tokenizer(whole).tokenizer.save_pretrained(folder / "small")
@@ -106,8 +106,8 @@ def measure(words: list[str]) -> float:
     def run() -> None:
         for page in pages:
             ctypes.string_at(page, 1)
-        name, config = resolve(words)
-        train(name, config, Console(file=sys.stderr, quiet=True))
+        name, config = resolve_arguments(words)
+        train_run(name, config, Console(file=sys.stderr, quiet=True))
 
     in_fork(run)
     log = next(Path(word.partition("=")[2]) for word in words if word.startswith("output=")) / "metrics.jsonl"
@@ -146,8 +146,12 @@ def main() -> None:
     parser.add_argument("--only", default="", help="regular expression for names of settings")
     parser.add_argument("--json", type=Path)
     options = parser.parse_args()
-    if SWITCH not in os.environ and not cuda(os.environ) and (library := allocator()):  # as `preftune train` does
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment(os.environ, library))
+    if (
+        ALLOCATOR_VARIABLE not in os.environ
+        and not has_visible_gpu(os.environ)
+        and (library := find_allocator_library())
+    ):  # as `preftune train` does
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], build_preload_environment(os.environ, library))
     file = options.json or Path(os.devnull)
     known = json.loads(file.read_text()) if file.is_file() else []
     measured = {row["name"]: row["measured"] for row in known}
@@ -165,17 +169,17 @@ def main() -> None:
                 print(f"{name}: {measured[name] / 1e9:.2f} GB", file=sys.stderr, flush=True)
                 keep([{"name": name, "measured": value} for name, value in measured.items()])
         print("| setting | measured, GB | planned, GB | difference |\n| --- | --- | --- | --- |")
-        planned = {name: resolve(words_of(name, folder)) for name in names}
+        planned = {name: resolve_arguments(words_of(name, folder)) for name in names}
         machines, rows = {}, []
         for with_lora in (False, True):  # before any plan: this process grows
             matching = (config for _, config in planned.values() if (config.lora is not None) == with_lora)
             first_config = next(matching, None)
             if first_config:
-                machines[with_lora] = this_machine(first_config, speed=False)
+                machines[with_lora] = measure_local_machine(first_config, speed=False)
         for name, (method, config) in planned.items():
-            records, _ = records_of(method, config)
+            records, _ = load_planning_records(method, config)
             there = replace(machines[config.lora is not None], compute=compute_dtype(config.precision, find_device()))
-            found = expected(config, there, records)
+            found = estimate_process_memory(config, there, records)
             rows.append({"name": name, "measured": measured[name], "planned": found.total, "parts": found.parts})
             gap = found.total / measured[name] - 1
             print(f"| {name} | {measured[name] / 1e9:.2f} | {found.total / 1e9:.2f} | {gap:+.0%} |", flush=True)

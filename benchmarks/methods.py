@@ -29,21 +29,21 @@ import numpy as np
 import torch
 
 from benchmarks.common import HH, ON_RECORDS, ROOT
-from preftune.cli.api.answers import sequence_kl
+from preftune.cli.api.answers import estimate_sequence_kl
 from preftune.cli.console import progress_console
 from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.experiments.quickstart.answers import generate
+from preftune.experiments.quickstart.answers import generate_answers
 from preftune.methods import Method
 from preftune.models import load
 from preftune.models.open import open_policy
-from preftune.models.values import token_values
-from preftune.runs.durable import replace_file
+from preftune.models.values import compute_token_values
+from preftune.runs.durable import write_atomically
 from preftune.runs.metrics import METRICS_FILE
-from preftune.runs.progress import Meter, meter
+from preftune.runs.progress import ProgressMeter, meter
 from preftune.statistics import Estimate, clustered_ci, clustered_mean_ci
-from preftune.training.usable import require
+from preftune.training.usable import require_usable_record
 
 START = "sft"
 """The method that makes the model from which every row starts."""
@@ -109,7 +109,7 @@ def variant_for(method: Method, examples: Sequence[Example]) -> str | None:
     """Return the first variant that the method can train on, or None if pairs cannot provide what it needs."""
     for name, change in VARIANTS.items():
         try:
-            require(method, method.options(), varied(examples[:50], change), name)
+            require_usable_record(method, method.options(), varied(examples[:50], change), name)
         except UserError:
             continue
         return name
@@ -148,7 +148,7 @@ class Bench:
         for number, change in enumerate(VARIANTS.values()):
             self._write(varied(self.examples, change), self.folder / f"train-{number}.jsonl")
         self._write(self.held, self.folder / "held-out.jsonl")
-        replace_file(file, json.dumps(self.setup, indent=1).encode())
+        write_atomically(file, json.dumps(self.setup, indent=1).encode())
 
     @staticmethod
     def _write(examples: Sequence[Example], path: Path) -> None:
@@ -222,16 +222,21 @@ class Bench:
         """Measure greedy response length and sampled KL from `start` on held-out prompts."""
         args = self.args
         unique = list({formats.prompt_key(e): e.prompt for e in self.held}.values())[: args.written]
-        tokenizer, policy = load.load_tokenizer(load.locate(str(model))), open_policy(str(model))
-        greedy = generate(policy, tokenizer, unique, max_new_tokens=args.new_tokens)
+        tokenizer, policy = load.load_tokenizer(load.locate_model(str(model))), open_policy(str(model))
+        greedy = generate_answers(policy, tokenizer, unique, max_new_tokens=args.new_tokens)
         drawn = [
             g.record()
-            for g in generate(policy, tokenizer, unique, max_new_tokens=args.new_tokens, temperature=1.0, seed=0)
+            for g in generate_answers(
+                policy, tokenizer, unique, max_new_tokens=args.new_tokens, temperature=1.0, seed=0
+            )
         ]
-        own = token_values(policy, drawn)
+        own = compute_token_values(policy, drawn)
         del policy
         reference = open_policy(str(start))
-        kl, tokens = sequence_kl(own, token_values(reference, drawn)), np.array([len(v) for v in own], dtype=float)
+        kl, tokens = (
+            estimate_sequence_kl(own, compute_token_values(reference, drawn)),
+            np.array([len(v) for v in own], dtype=float),
+        )
         per_token = clustered_ci(lambda i: float(kl[i].sum() / tokens[i].sum()), len(kl))
         found = {
             "kl": clustered_mean_ci(kl),
@@ -251,7 +256,7 @@ class Bench:
             note(f"{method.name}: its own responses", (1 + TRAINING) / 2)
             if method.loss.model == "policy":
                 facts |= self.write_and_compare(run / "final", start)
-        replace_file(self.result(method.name), json.dumps(facts, indent=1).encode())
+        write_atomically(self.result(method.name), json.dumps(facts, indent=1).encode())
         if not self.args.keep:
             for part in ("checkpoints", "final", "cache"):
                 shutil.rmtree(self.folder / method.name / part, ignore_errors=True)
@@ -297,7 +302,7 @@ def environment() -> dict[str, str]:
 # --- the table --------------------------------------------------------------------------------------------------------
 
 
-def measure(bench: Bench, names: Sequence[str], shown: Meter) -> None:
+def measure(bench: Bench, names: Sequence[str], shown: ProgressMeter) -> None:
     """Run every missing row from the same initial model."""
     start, done = bench.folder / "start" / "final", len(names) - len(bench.left(names))
 

@@ -12,9 +12,9 @@ import matplotlib as mpl
 from matplotlib.figure import Figure
 
 from benchmarks.common import ON_RECORDS
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES, STYLE
-from preftune.evaluation.reports.words import DASH, duration, number, share
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS, STYLE
+from preftune.evaluation.reports.words import DASH, format_duration, format_number, format_percent
+from preftune.runs.durable import write_atomically
 
 PAGE, CHART = "methods-compared.md", "methods-compared.svg"
 
@@ -30,8 +30,8 @@ def write(results: Path, docs: Path) -> Path:
     if not trained:
         raise SystemExit(f"{results} holds no result of a trained method yet")
     missing = [name for name, file in files.items() if not file.exists()]
-    replace_file(docs / CHART, chart(trained).encode())
-    replace_file(docs / PAGE, page(setup, rows, missing).encode())
+    write_atomically(docs / CHART, chart(trained).encode())
+    write_atomically(docs / PAGE, page(setup, rows, missing).encode())
     return docs / PAGE
 
 
@@ -83,12 +83,12 @@ def table(rows: Sequence[Row]) -> str:
             f"`{row['name']}`",
             row["data"],
             f"{row['lr']:g}",
-            _with_interval(row["accuracy"], share),
-            _with_interval(kl, number) if kl else DASH,
-            number(token["value"], 3) if token else DASH,
-            number(length["value"], 3) if length else DASH,
-            duration(row["seconds"]),
-            number(row["final_loss"]),
+            _with_interval(row["accuracy"], format_percent),
+            _with_interval(kl, format_number) if kl else DASH,
+            format_number(token["value"], 3) if token else DASH,
+            format_number(length["value"], 3) if length else DASH,
+            format_duration(row["seconds"]),
+            format_number(row["final_loss"]),
         ]
         lines.append("| " + " | ".join(cells) + " |")
     return "\n".join(lines) + "\n"
@@ -125,8 +125,8 @@ def reading(rows: Sequence[Row]) -> str:
     lines = [
         f"- {len(sure)} of {len(rows)} methods have an accuracy above 50% with their whole interval"
         f"{': ' + ', '.join(_name(row) for row in sure) if sure else ''}. Always taking the longer response reaches "
-        f"{_with_interval(longer, share)}.",
-        f"- {_name(best)} has the highest accuracy, {share(best['accuracy']['value'])}. "
+        f"{_with_interval(longer, format_percent)}.",
+        f"- {_name(best)} has the highest accuracy, {format_percent(best['accuracy']['value'])}. "
         f"The intervals of {len(near)} others overlap with its interval, so these cannot be ranked.",
     ]
     rows_with_kl = [row for row in rows if row.get("kl")]
@@ -134,8 +134,8 @@ def reading(rows: Sequence[Row]) -> str:
     if moved:
         far, close = moved[0], moved[-1]
         lines.append(
-            f"- {_name(far)} changed the model most ({number(far['kl']['value'])} nats per response), {_name(close)} "
-            f"least ({number(close['kl']['value'])}). With a high KL, the model can lose abilities that it had before."
+            f"- {_name(far)} changed the model most ({format_number(far['kl']['value'])} nats per response), {_name(close)} "
+            f"least ({format_number(close['kl']['value'])}). With a high KL, the model can lose abilities that it had before."
         )
     lines += [
         "- One seed, few steps, a small model, and one learning rate for all reward models and one for all policies. "
@@ -170,7 +170,7 @@ def chart(rows: Sequence[Row]) -> str:
         for axes, key in ((accuracy, "accuracy"), (kl, "kl")):
             for place, row in enumerate(rows):
                 if one := row.get(key):
-                    colour = SERIES[0] if row.get("kl") else SERIES[1]
+                    colour = SERIES_COLORS[0] if row.get("kl") else SERIES_COLORS[1]
                     if one["low"] is not None:
                         axes.plot([one["low"], one["high"]], [place, place], color=colour, linewidth=1.2, alpha=0.6)
                     axes.plot(one["value"], place, "o", color=colour, markersize=5)

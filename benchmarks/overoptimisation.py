@@ -29,9 +29,9 @@ from matplotlib.figure import Figure
 
 from benchmarks.common import ROOT
 from preftune.cli.main import run
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES, STYLE
-from preftune.evaluation.reports.words import number
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS, STYLE
+from preftune.evaluation.reports.words import format_number
+from preftune.runs.durable import write_atomically
 from recipes import clothes
 
 SEEDS = (3, 4, 5)
@@ -104,12 +104,12 @@ def report(curves: list[Curve]) -> str:
     for curve in curves:
         best = int(np.argmax(curve["gold"]))
         gold = [
-            f"{number(curve['gold'][n], 2)} ({number(curve['low'][n], 2)} to {number(curve['high'][n], 2)})"
+            f"{format_number(curve['gold'][n], 2)} ({format_number(curve['low'][n], 2)} to {format_number(curve['high'][n], 2)})"
             for n in (best, -1)
         ]
         step, rise = (
             f"step {curve['steps'][best]:.0f}",
-            f"{number(curve['proxy'][best], 3)} to {number(curve['proxy'][-1], 3)}",
+            f"{format_number(curve['proxy'][best], 3)} to {format_number(curve['proxy'][-1], 3)}",
         )
         rows.append("| " + " | ".join([str(curve["seed"]), f"{curve['accuracy']:.1%}", step, *gold, rise]) + " |")
     return "\n".join(rows) + "\n"
@@ -120,7 +120,7 @@ def figure(curves: list[Curve]) -> str:
     with mpl.rc_context({**STYLE, "text.color": INK}):
         drawing = Figure(figsize=(10, 3.8), layout="constrained")
         optimised, gold = drawing.subplots(1, 2)
-        for curve, color in zip(curves, SERIES, strict=False):
+        for curve, color in zip(curves, SERIES_COLORS, strict=False):
             kl, best = np.square(curve["distance"]), int(np.argmax(curve["gold"]))
             optimised.plot(kl, curve["proxy"], color=color, marker="o", markersize=3)
             gold.plot(kl, curve["gold"], color=color, marker="o", markersize=3)
@@ -158,10 +158,10 @@ def _dress(axes: Axes, title: str) -> None:
 
 def write(curves: list[Curve]) -> None:
     """Put the table into the docs, and the plot beside it."""
-    replace_file(FIGURE, figure(curves).encode())
+    write_atomically(FIGURE, figure(curves).encode())
     text = PAGE.read_text()
     head, tail = text.index(BEGIN) + len(BEGIN), text.index(END)
-    replace_file(PAGE, (text[:head] + report(curves) + text[tail:]).encode())
+    write_atomically(PAGE, (text[:head] + report(curves) + text[tail:]).encode())
 
 
 def main() -> None:

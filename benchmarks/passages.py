@@ -20,10 +20,10 @@ from transformers import AutoModel, AutoTokenizer
 import preftune
 from benchmarks.facts import COMPANIES, OTHERS, short
 from benchmarks.studies.study import table
-from preftune.data.facts import MOST, open_facts
-from preftune.data.facts.search import Index
-from preftune.judges.answers import is_none
-from preftune.judges.answers.words import added
+from preftune.data.facts import TOP_K, open_retriever
+from preftune.data.facts.search import BM25Index
+from preftune.judges.answers import is_non_answer
+from preftune.judges.answers.words import find_content_words
 
 Scores = Callable[[str], np.ndarray]
 """A function that scores each passage's relevance to a question."""
@@ -90,7 +90,7 @@ def main() -> None:
     """Write the table."""
 
     def parts(passages: Sequence[str]) -> Scores:
-        return Index(passages).scores
+        return BM25Index(passages).scores
 
     ways = {"BM25, whole words": by_words, "BM25, parts of words (Preftune)": parts}
     for name in MODELS:
@@ -103,13 +103,13 @@ def main() -> None:
     for way, scores_of in ways.items():
         found = dict[str, list[bool]]()
         for company in (*COMPANIES, *OTHERS):
-            passages = list(map(str, open_facts(company).passages()))
-            scores, said = scores_of(passages), [{*added(passage)} for passage in passages]
+            passages = list(map(str, open_retriever(company).passages()))
+            scores, said = scores_of(passages), [{*find_content_words(passage)} for passage in passages]
             for one in preftune.read(company if company in COMPANIES else f"{company}.jsonl", prompts=True):
-                words = {*added(one.reference_answer or "")}
-                if is_none(one.reference_answer or "") or not any(words <= passage for passage in said):
+                words = {*find_content_words(one.reference_answer or "")}
+                if is_non_answer(one.reference_answer or "") or not any(words <= passage for passage in said):
                     continue
-                best = np.argsort(-scores(one.question), kind="stable")[:MOST]
+                best = np.argsort(-scores(one.question), kind="stable")[:TOP_K]
                 found.setdefault(short(company) if company in COMPANIES else "four others", []).append(
                     any(words <= said[at] for at in best)
                 )

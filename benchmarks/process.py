@@ -20,7 +20,7 @@ import preftune
 from benchmarks.common import kept
 from benchmarks.seeds import LongStudy, SeededStudy
 from preftune.data.records import Example, Message, StepLabel
-from preftune.judges.answers import equal_answers, is_right
+from preftune.judges.answers import cluster_equal_answers, is_correct_answer
 from preftune.statistics import paired_difference_ci
 from recipes import chains
 
@@ -148,7 +148,7 @@ def judged(records: Sequence[Example]) -> list[Example]:
                 StepLabel(line, 1.0 if right else -1.0)
                 for line, right in zip(lines, chains.check(drawn, one.text), strict=True)
             )
-            responses.append(replace(one, steps=steps, label=is_right(one.text, str(chains.answer(drawn)))))
+            responses.append(replace(one, steps=steps, label=is_correct_answer(one.text, str(chains.answer(drawn)))))
         found.append(replace(record, responses=tuple(responses)))
     return found
 
@@ -200,7 +200,7 @@ def curves(
     shares = np.zeros((2, len(ARMS), len(COUNTS), len(asked)))
     for q, record in enumerate(asked):
         right = np.array([[bool(one.label), is_sound(one)] for one in record.responses], dtype=float)
-        answers = equal_answers([one.text for one in record.responses], record.question)
+        answers = cluster_equal_answers([one.text for one in record.responses], record.question)
         product, whole = (
             np.array([one.score for one in scored[q].responses], dtype=float) for scored in (process, outcome)
         )

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from preftune.cli.main import run
-from preftune.data.formats.files import sources
+from preftune.data.formats.files import resolve_sources
 
 JUDGES = {"judge_gpt35.jsonl": ("GPT-3.5", "gpt_result"), "judge_pandalm7b.jsonl": ("PandaLM-7B", "pandalm_result")}
 CHOICE = {"1": "a", "2": "b", "0": "tie", "Tie": "tie"}
@@ -28,7 +28,7 @@ CHOICE = {"1": "a", "2": "b", "0": "tie", "Tie": "tie"}
 
 def rows(path: Path) -> list[dict[str, Any]]:
     """Return the rows of a JSON Lines file, also with .gz."""
-    parsed = [row for file in sources([str(path)]) for _, row in file.rows()]
+    parsed = [row for file in resolve_sources([str(path)]) for _, row in file.rows()]
     return [row for row in parsed if isinstance(row, dict)]
 
 

@@ -22,7 +22,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.intervals import over_seeds
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 
 SHARES = ("share_base", "share_sft", "share_dpo")
 HEAD = (
@@ -129,7 +129,7 @@ def main() -> None:
     def figures(seed: int) -> Figures:
         file = args.output / f"{name}-{seed}.json"
         if not file.exists():
-            replace_file(file, json.dumps(measured(args.output / f"{name}-{seed}", seed, args.settings)).encode())
+            write_atomically(file, json.dumps(measured(args.output / f"{name}-{seed}", seed, args.settings)).encode())
         found: Figures = json.loads(file.read_text())
         return found
 

@@ -19,7 +19,7 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
 import preftune
-from preftune.config.model_name import hub_name
+from preftune.config.model_name import resolve_hub_id
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
 
@@ -57,7 +57,7 @@ def row(name: str, place: Path, refusals: list[str]) -> list[str]:
 def log_probs(name: str) -> float:
     """Return the largest difference to transformers in a response's log-probability."""
     policy = preftune.load_policy(name, precision="fp32")
-    plain = AutoModelForCausalLM.from_pretrained(hub_name(name) or name, dtype=torch.float32).eval()
+    plain = AutoModelForCausalLM.from_pretrained(resolve_hub_id(name) or name, dtype=torch.float32).eval()
     differences = []
     for example in pairs():
         record = policy.responder.tokenizer.encode(example, None)
@@ -80,13 +80,13 @@ def scores(name: str) -> float:
 
     With several labels, the last is scored against the rest.
     """
-    config = AutoConfig.from_pretrained(hub_name(name) or name)
+    config = AutoConfig.from_pretrained(resolve_hub_id(name) or name)
     judge = name
     if config.num_labels > 1:
         judge = {"use": name, "label": config.id2label[config.num_labels - 1]}
     reward = preftune.load_reward(judge, precision="fp32")
-    tokenizer = AutoTokenizer.from_pretrained(hub_name(name) or name)
-    plain = AutoModelForSequenceClassification.from_pretrained(hub_name(name) or name, dtype=torch.float32).eval()
+    tokenizer = AutoTokenizer.from_pretrained(resolve_hub_id(name) or name)
+    plain = AutoModelForSequenceClassification.from_pretrained(resolve_hub_id(name) or name, dtype=torch.float32).eval()
     differences = []
     for example in pairs():
         question, answer = str(example.prompt), example.responses[0].text

@@ -23,9 +23,9 @@ from benchmarks.studies.study import said, table
 from benchmarks.study_page import STUDENT_T, ending, fill, svg, wrapped
 from preftune.data import formats
 from preftune.data.records import Example
-from preftune.evaluation.reports.charts import INK, SERIES
-from preftune.models.values import response_values
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, SERIES_COLORS
+from preftune.models.values import compute_response_values
+from preftune.runs.durable import write_atomically
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
 
@@ -79,7 +79,7 @@ class Study(SeededStudy):
             answers = continued(model, test, seed + 100)
             own, first = log_probs(model, answers), log_probs(START, answers)
             score = np.mean([response.score for example in answers for response in example.responses])
-            replace_file(file, json.dumps([float(np.mean(own - first)), float(score)]).encode())
+            write_atomically(file, json.dumps([float(np.mean(own - first)), float(score)]).encode())
             print(f"seed {seed}, {name}: KL and score {file.read_text()}", flush=True)
         return list(json.loads(file.read_text()))
 
@@ -105,7 +105,7 @@ def log_probs(model: str, examples: Sequence[Example]) -> np.ndarray:
     """Return the log-probability of every response."""
     responder = preftune.load_policy(model, precision="fp32").responder
     records = responder.tokenizer.tokenize(examples, None).tokenized
-    return np.concatenate(response_values(responder.policy, records))
+    return np.concatenate(compute_response_values(responder.policy, records))
 
 
 # --- metrics ----------------------------------------------------------------------------------------------------------
@@ -143,7 +143,7 @@ def write(found: Results, docs: Path) -> Path:
         arm_points = [result[arm] for result in found]
         cells = [said([point[column] for point in arm_points]) for column in (1, 0)]
         rows.append([name, *cells])
-    replace_file(docs / "reviews.svg", svg(figure(found)).encode())
+    write_atomically(docs / "reviews.svg", svg(figure(found)).encode())
     paragraphs = [
         "![Score against KL of every policy](reviews.svg)",
         table(("policy", "score: log-odds of POSITIVE", "KL to distilgpt2, in nats"), rows),
@@ -171,9 +171,9 @@ def figure(found: Results) -> Figure:
             return name if n == 0 else None
 
         line = np.array(sorted(one[f"dpo {beta}"] for beta in BETAS)).T
-        axes.plot(*line, marker="o", color=SERIES[0], label=named("DPO, four values of β"))
+        axes.plot(*line, marker="o", color=SERIES_COLORS[0], label=named("DPO, four values of β"))
         for at, (name, arm) in enumerate({"PPO": "ppo", "SFT": "sft"}.items(), 1):
-            axes.plot(*one[arm], marker="s", linestyle="", color=SERIES[at], label=named(name))
+            axes.plot(*one[arm], marker="s", linestyle="", color=SERIES_COLORS[at], label=named(name))
         axes.plot(*one["start"], marker="x", linestyle="", color=INK, label=named("distilgpt2"))
     axes.set(xlabel="KL to distilgpt2, in nats", ylabel="log-odds of POSITIVE")
     axes.legend()

@@ -44,8 +44,8 @@ from benchmarks.dpo import matmul_rate
 from preftune.data import formats
 from preftune.models.open import open_policy
 from preftune.runs.device import find_device
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams
 
 PREFTUNE, PLAIN, VLLM = "preftune", "transformers", "vllm"
 
@@ -79,9 +79,9 @@ def ours(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence
     """Set up a pass of the engine, which reports how many tokens it sampled."""
     compute = DTYPES[options.precision]
     model = open_policy(str(options.folder / "model"), compute=compute, device=find_device())
-    engine = Engine(model, frozenset(ends) if work.natural else frozenset())
+    engine = LocalEngine(model, frozenset(ends) if work.natural else frozenset())
     return lambda seed: sum(
-        len(s.ids) for s in engine.generate(prompts, work.n, Sampling(max_new_tokens=work.tokens), seed)
+        len(s.ids) for s in engine.generate(prompts, work.n, SamplingParams(max_new_tokens=work.tokens), seed)
     )
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks.common import processor_time
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 
 Results = list[dict[str, Any]]
 
@@ -37,7 +37,7 @@ class SeededStudy(ABC):
             place.mkdir(parents=True, exist_ok=True)
             with processor_time(place / "seconds") as spent:
                 result = {**self.measured(seed), "seed": seed, "cpu_seconds": spent()}
-            replace_file(file, json.dumps(result).encode())
+            write_atomically(file, json.dumps(result).encode())
             shutil.rmtree(place)
         return dict(json.loads(file.read_text()))
 

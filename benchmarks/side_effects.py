@@ -19,12 +19,12 @@ from benchmarks.seeds import LongStudy, Results, SeededStudy
 from benchmarks.studies.study import table
 from benchmarks.study_page import FIXED_TEST_SET, ending, fill, percent, wrapped
 from benchmarks.writer import train
-from preftune.cli.api.before_after import before_and_after
+from preftune.cli.api.before_after import compare_before_and_after
 from preftune.data import formats
-from preftune.evaluation.ability import ABILITY_FILE, PARTS, changes
-from preftune.evaluation.outcomes import questions
-from preftune.evaluation.texts import misleading
-from preftune.runs.durable import replace_file
+from preftune.evaluation.ability import ABILITY_FILE, PART_TITLES, compare_test_parts
+from preftune.evaluation.outcomes import build_judge_training_examples
+from preftune.evaluation.texts import describe_degeneration
+from preftune.runs.durable import write_atomically
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
 
@@ -75,7 +75,7 @@ class Study(SeededStudy):
                 f"seed {seed}, {name}: {json.dumps({key: value for key, value in found.items() if key != 'ability'})}",
                 flush=True,
             )
-            replace_file(file, json.dumps(found).encode())
+            write_atomically(file, json.dumps(found).encode())
         return json.loads(file.read_text())
 
     def hard(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
@@ -83,7 +83,7 @@ class Study(SeededStudy):
         run = preftune.train(
             "sft", **TOO_HARD, **shared, data=DATA, output=place / "hard", eval_fraction=HELD_OUT, threads=1
         ).folder
-        found = before_and_after(
+        found = compare_before_and_after(
             run, "sample:hh_pairs", output=place / "compared", limit=ASKED, max_new_tokens=40, precision="fp32"
         ).answers
         before, after = ([one.responses[at].text for one in found.records] for at in (0, 1))
@@ -91,14 +91,15 @@ class Study(SeededStudy):
         return {
             "ability": json.loads((run / ABILITY_FILE).read_text()),
             "invented": invented,
-            "warning": misleading(before, after),
+            "warning": describe_degeneration(before, after),
         }
 
     def judge(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
         """Measure agreement with the labels of held-out pairs before and after training, with intervals."""
         seed = shared["seed"]
         formats.write(
-            questions(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]), place / "verdicts.jsonl"
+            build_judge_training_examples(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]),
+            place / "verdicts.jsonl",
         )
         taught = train(
             "sft", place / "judge", {**JUDGING, **shared, "data": place / "verdicts.jsonl", "eval_fraction": 0}
@@ -126,7 +127,8 @@ def invented(found: Results) -> list[Floats]:
 def verdict(found: Results) -> dict[str, bool]:
     """Return whether each success criterion is met."""
     lost = [
-        [one for one in changes(**seed["hard"]["ability"]) if one.changed and one.after < one.before] for seed in found
+        [one for one in compare_test_parts(**seed["hard"]["ability"]) if one.changed and one.after < one.before]
+        for seed in found
     ]
     same_questions = [range(len(seed)) for seed in invented(found)]
     more = over_seeds(invented(found), lambda means: means[..., 1] - means[..., 0], item_ids=same_questions)[1] > 0
@@ -143,7 +145,7 @@ def write(found: Results, docs: Path) -> Path:
     def shares(seeds: list[Floats]) -> list[str]:
         return [percent(estimate_rate([seed[:, at] for seed in seeds])) for at in (0, 1)]
 
-    rows = [[f"correct: {name}", *shares(ability(found, part))] for part, name in PARTS.items()]
+    rows = [[f"correct: {name}", *shares(ability(found, part))] for part, name in PART_TITLES.items()]
     rows.append(["with unsupported claims", *shares(invented(found))])
     agreed = [", ".join(f"{seed['judge'][when][0]:.0%}" for seed in found) for when in ("before", "after")]
     paragraphs = [

@@ -14,8 +14,8 @@ from matplotlib.figure import Figure
 from benchmarks import fine_grained, process
 from benchmarks.learning_page import interval
 from benchmarks.study_page import MET, fill, svg, wrapped
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES, STYLE
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS, STYLE
+from preftune.runs.durable import write_atomically
 
 SMOOTH = 5
 """Rollouts in a running mean."""
@@ -36,9 +36,9 @@ def _write(
     name: str, seeds: Seeds, docs: Path, text: Callable[[Seeds], str], figure: Callable[[Seeds], Figure]
 ) -> Path:
     """Fill the page between its markers, and write the figure and the underlying numbers."""
-    replace_file(docs / f"{name}-rewards.json", json.dumps(_rounded(seeds)).encode())
+    write_atomically(docs / f"{name}-rewards.json", json.dumps(_rounded(seeds)).encode())
     with mpl.rc_context(STYLE):
-        replace_file(docs / f"{name}-rewards.svg", svg(figure(seeds)).encode())
+        write_atomically(docs / f"{name}-rewards.svg", svg(figure(seeds)).encode())
     return fill(docs / f"{name}-rewards.md", text(seeds))
 
 
@@ -138,7 +138,7 @@ def process_figure(seeds: Seeds) -> Figure:
     panels = drawing.subplots(1, 3, sharey=True)
     shown, places, sizes = process.SIZES[1], range(len(process.COUNTS)), range(len(process.SIZES))
     for axes, what, title in ((panels[0], "right", "The answer is right"), (panels[1], "sound", "Every step is right")):
-        for paint, arm in zip(SERIES, DRAWN, strict=False):
+        for paint, arm in zip(SERIES_COLORS, DRAWN, strict=False):
             axes.plot(
                 places,
                 process.mean(seeds, shown, arm, what),
@@ -151,7 +151,7 @@ def process_figure(seeds: Seeds) -> Figure:
         axes.set_xlabel("solutions to choose from")
         axes.set_title(title, color=INK, fontsize=10)
     for what, line, words in (("right", "-", "right answer"), ("sound", "--", "every step right")):
-        for paint, arm in zip(SERIES, DRAWN[:2], strict=False):
+        for paint, arm in zip(SERIES_COLORS, DRAWN[:2], strict=False):
             heights = [process.mean(seeds, size, arm, what)[-1] for size in process.SIZES]
             panels[2].plot(sizes, heights, line, color=paint, marker="o", markersize=3)
         panels[2].plot([], [], line, color=MUTED, label=words)
@@ -220,7 +220,7 @@ def fine_grained_figure(seeds: Seeds) -> Figure:
     """Plot the gold score by rollout and by KL, and the errors before and after."""
     drawing = Figure(figsize=(10, 3.4), layout="constrained")
     by_step, by_kl, bars = drawing.subplots(1, 3)
-    for paint, arm in zip(SERIES, fine_grained.ARMS, strict=False):
+    for paint, arm in zip(SERIES_COLORS, fine_grained.ARMS, strict=False):
         curves = [one["arms"][arm]["curve"] for one in seeds]
         gold, kl = (
             np.array([_smooth([row[key] for row in curve]) for curve in curves]) for key in ("gold", "kl_response")
@@ -239,7 +239,7 @@ def fine_grained_figure(seeds: Seeds) -> Figure:
         "before": [one["before"] for one in seeds],
         **{arm: [one["arms"][arm] for one in seeds] for arm in fine_grained.ARMS},
     }
-    for place, (paint, (name, each)) in enumerate(zip((MUTED, *SERIES), found.items(), strict=False)):
+    for place, (paint, (name, each)) in enumerate(zip((MUTED, *SERIES_COLORS), found.items(), strict=False)):
         heights = [np.mean([one[kind] for one in each]) for kind in fine_grained.ERRORS]
         bars.bar(np.arange(len(heights)) + 0.27 * (place - 1), heights, width=0.25, color=paint, label=name)
     bars.set_xticks(range(len(fine_grained.ERRORS)), list(fine_grained.ERRORS))

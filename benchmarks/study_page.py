@@ -11,7 +11,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 
 _MARKED = re.compile(r"(<!-- study -->\n).*?(<!-- /study -->)", re.DOTALL)
 
@@ -26,7 +26,7 @@ STUDENT_T = "In parentheses: 95% interval over seeds (Student's t)."
 def fill(page: Path, text: str) -> Path:
     """Replace the text between the markers of a page."""
     old = page.read_text(encoding="utf-8")
-    replace_file(page, _MARKED.sub(lambda match: match[1] + text.rstrip("\n") + "\n" + match[2], old).encode())
+    write_atomically(page, _MARKED.sub(lambda match: match[1] + text.rstrip("\n") + "\n" + match[2], old).encode())
     return page
 
 

@@ -13,7 +13,7 @@ from itertools import product
 import numpy as np
 from numpy.typing import ArrayLike
 
-from preftune.evaluation.verdict import Result, RunRanking, over_seeds
+from preftune.evaluation.verdict import RunRanking, RunResult, rank_settings_over_seeds
 
 SETTINGS = (2, 4, 6)
 SEEDS = (2, 3)
@@ -48,9 +48,9 @@ def rank_scores(scores: ArrayLike) -> RunRanking:
     for (setting, seed), score in np.ndenumerate(np.asarray(scores)):
         name = f"{setting}-{seed}"
         runs[name] = (str(setting), str(seed))
-        results.append(Result(name, float(score), None, None))
+        results.append(RunResult(name, float(score), None, None))
     results.sort(key=lambda result: result.value, reverse=True)
-    return over_seeds(RunRanking("score", "", "", results), runs)
+    return rank_settings_over_seeds(RunRanking("score", "", "", results), runs)
 
 
 def simulate_rate(scenario: Scenario, settings: int, seeds: int, sweeps: int) -> float:
@@ -67,7 +67,7 @@ def simulate_rate(scenario: Scenario, settings: int, seeds: int, sweeps: int) ->
         scores[0] += scenario.lead
         scores += scenario.seed_std * rng.normal(size=seeds)
         ranking = rank_scores(scores)
-        undecided = set(ranking.like_the_best)
+        undecided = set(ranking.tied_with_best)
         if not scenario.lead:
             claims += len(undecided) < settings - 1
             continue

@@ -21,11 +21,11 @@ from rich.console import Console
 
 from benchmarks.common import hand_over, own_process, unpack
 from benchmarks.grpo import NEVER
-from preftune.cli.main import resolve
+from preftune.cli.main import resolve_arguments
 from preftune.data import formats
 from preftune.runs.job import Job
-from preftune.training.loop import Loop
-from preftune.training.prepared import prepare
+from preftune.training.loop import TrainingLoop
+from preftune.training.prepared import prepare_run
 
 SIDES = {"preftune distill": "distill", "preftune grpo": "grpo", "TRL DistillationTrainer": "trl"}
 PROMPTS, RESPONSES, TOKENS, STEPS = 4, 2, 24, 2
@@ -51,12 +51,12 @@ def ours(method: str, folder: Path) -> list[float]:
         settings["teacher.model"] = folder / "model"
     else:
         settings["judge"] = "benchmarks.grpo:rule"
-    name, config = resolve([method, *(f"{key}={value}" for key, value in settings.items())])
+    name, config = resolve_arguments([method, *(f"{key}={value}" for key, value in settings.items())])
     with Job(config, Console(quiet=True)) as job:
-        run: Any = prepare(name, config, job.world)
+        run: Any = prepare_run(name, config, job.world)
         run.tokenizer.turn_ends = frozenset()
         with run.steps(job) as rollouts:
-            Loop(job, rollouts.learner, rollouts)  # creates the optimizer
+            TrainingLoop(job, rollouts.learner, rollouts)  # creates the optimizer
             clock = [time.process_time()]
             for _, step in rollouts.steps(0):
                 clock.append(time.process_time())

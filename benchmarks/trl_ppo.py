@@ -20,7 +20,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from benchmarks.common import DTYPES, synchronise
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.order import steps
+from preftune.data.packing.order import iterate_step_indices
 from preftune.data.records import Message
 
 
@@ -80,7 +80,7 @@ def side(options: argparse.Namespace, never: int) -> dict[str, Any]:
         return list(ChatTokenizer(words).encode_prompt(tuple(Message(**message) for message in prompt)))
 
     rows = [json.loads(line)["prompt"] for line in (options.folder / "prompts.jsonl").read_text().splitlines()]
-    read = [[encode(rows[i]) for i in chosen] for chosen, _ in steps(len(rows), options.prompts, 1, 0)]
+    read = [[encode(rows[i]) for i in chosen] for chosen, _ in iterate_step_indices(len(rows), options.prompts, 1, 0)]
     whole = options.prompts * options.responses
     frozen = DTYPES[options.precision]
     weights = DTYPES[options.weights]

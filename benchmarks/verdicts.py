@@ -7,8 +7,8 @@ from functools import partial
 
 import numpy as np
 
-from preftune.evaluation.preferences import more_than_length
-from preftune.evaluation.verdict import Result, RunRanking, verdict
+from preftune.evaluation.preferences import accuracy_gain_over_length
+from preftune.evaluation.verdict import RunRanking, RunResult, decide_verdict
 from preftune.statistics import clustered_ci, clustered_mean_ci, proportion_ci
 
 ROUNDS = 500
@@ -29,7 +29,7 @@ def asks_more(rng: np.random.Generator) -> bool:
             outcomes.append(float(rng.random() < taste[n]))
             names.append(first + n)
             if len(names) % 20 == 0:
-                said = verdict(outcomes, None, names)
+                said = decide_verdict(outcomes, None, names)
                 if said.state != "open":
                     return True
         if said.needed is None:
@@ -45,13 +45,13 @@ def separates(rng: np.random.Generator, runs: int, metric: str) -> bool:
         if metric == "loss":
             shares = (prompts + rng.normal(0, 0.1, 200)) / 200
             results.append(
-                Result(str(n), shares.sum(), None, None, dict(zip(map(str, range(200)), shares, strict=True)))
+                RunResult(str(n), shares.sum(), None, None, dict(zip(map(str, range(200)), shares, strict=True)))
             )
         else:
             rate = proportion_ci(rng.binomial(200, 0.65), 200)
-            results.append(Result(str(n), rate.value, rate.low, rate.high))
+            results.append(RunResult(str(n), rate.value, rate.low, rate.high))
     ranked = RunRanking(metric, "", "", sorted(results, key=lambda one: one.value if metric == "loss" else -one.value))
-    return len(ranked.like_the_best) < runs - 1
+    return len(ranked.tied_with_best) < runs - 1
 
 
 def learned(rng: np.random.Generator, pairs: int, follows: float) -> bool:
@@ -59,7 +59,9 @@ def learned(rng: np.random.Generator, pairs: int, follows: float) -> bool:
     longer = rng.random(pairs) < 0.62  # the longer response is the preferred one
     right = np.where(rng.random(pairs) < follows, longer, ~longer).astype(float)
     agrees = clustered_mean_ci(right, rounds=400)
-    more = clustered_ci(lambda index: more_than_length(right[index], longer[index].astype(float)), pairs, rounds=400)
+    more = clustered_ci(
+        lambda index: accuracy_gain_over_length(right[index], longer[index].astype(float)), pairs, rounds=400
+    )
     return agrees.low > 0.5 and more.low > 0
 
 

@@ -18,8 +18,8 @@ import numpy as np
 from benchmarks.intervals import Floats, over_seeds
 from benchmarks.seeds import LongStudy, SeededStudy
 from benchmarks.writer import train, writer
-from preftune.experiments.weak.weak_to_strong import ITEMS, LEAST_GAP, MODELS
-from preftune.runs.durable import replace_file
+from preftune.experiments.weak.weak_to_strong import HELD_OUT_RESULTS_FILE, MIN_GAP, MODEL_TITLES
+from preftune.runs.durable import write_atomically
 from recipes import critiques
 
 # --- success criteria: report any later change on the study's page ----------------------------------------------------
@@ -72,7 +72,7 @@ class Study(SeededStudy):
                     else:
                         path.unlink(missing_ok=True)
             output.mkdir(exist_ok=True)
-            replace_file(current, json.dumps(wanted).encode())
+            write_atomically(current, json.dumps(wanted).encode())
             weak = place / f"model-{width}"
             if not weak.exists():
                 critiques.save_model(weak, seed, width=width)
@@ -84,9 +84,9 @@ class Study(SeededStudy):
                 "seed": seed,
             }
             train("weak_to_strong", output, {**SETTINGS, **data, "method.confidence": confidence})
-            rows = [json.loads(line) for line in (output / ITEMS).read_text().splitlines()]
-            right = {model: [row[model] for row in rows] for model in MODELS}
-            replace_file(file, json.dumps({**wanted, **right}).encode())
+            rows = [json.loads(line) for line in (output / HELD_OUT_RESULTS_FILE).read_text().splitlines()]
+            right = {model: [row[model] for row in rows] for model in MODEL_TITLES}
+            write_atomically(file, json.dumps({**wanted, **right}).encode())
             means = ", ".join(f"{model} {np.mean(values):.3f}" for model, values in right.items())
             print(f"seed {seed}, width {width}, confidence {confidence}: {means}", flush=True)
         found: dict[str, Any] = json.loads(file.read_text())
@@ -104,7 +104,7 @@ def gap_recovered(means: Floats) -> Floats:
     """
     weak, student, ceiling = np.moveaxis(means, -1, 0)
     gap = ceiling - weak
-    return np.where(gap >= LEAST_GAP, (student - weak) / np.where(gap >= LEAST_GAP, gap, 1.0), np.nan)
+    return np.where(gap >= MIN_GAP, (student - weak) / np.where(gap >= MIN_GAP, gap, 1.0), np.nan)
 
 
 def right(found: Sequence[Mapping[str, Any]], width: int, confidence: float) -> list[Floats]:
@@ -112,7 +112,7 @@ def right(found: Sequence[Mapping[str, Any]], width: int, confidence: float) -> 
     arms = [
         next(arm for arm in one["arms"] if (arm["width"], arm["confidence"]) == (width, confidence)) for one in found
     ]
-    return [np.array([arm[model] for model in MODELS], dtype=float).T for arm in arms]
+    return [np.array([arm[model] for model in MODEL_TITLES], dtype=float).T for arm in arms]
 
 
 def recovered(found: Sequence[Mapping[str, Any]], width: int, confidence: float) -> tuple[float, float, float]:

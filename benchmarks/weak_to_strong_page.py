@@ -13,8 +13,8 @@ from matplotlib.figure import Figure
 from benchmarks.intervals import over_seeds
 from benchmarks.study_page import MET, fill, percent, svg, wrapped
 from benchmarks.weak_to_strong import ABOVE_ZERO, CONFIDENCE, PAIRS, TEST, WIDTHS, recovered, right, verdict
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES, STYLE
-from preftune.runs.durable import replace_file
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS, STYLE
+from preftune.runs.durable import write_atomically
 
 PAGE, FIGURE = "weak-to-strong.md", "weak-to-strong.svg"
 ARMS = {0.0: "student", 0.5: "student with confidence loss"}
@@ -24,7 +24,7 @@ Results = Sequence[Mapping[str, Any]]
 
 def write(found: Results, docs: Path) -> Path:
     """Fill the page between its markers, and write the figure."""
-    replace_file(docs / FIGURE, figure(found).encode())
+    write_atomically(docs / FIGURE, figure(found).encode())
     return fill(docs / PAGE, text(found))
 
 
@@ -88,8 +88,8 @@ def figure(found: Results) -> str:
         left, other = drawing.subplots(1, 2)
         lines = {
             "true labels (ceiling)": (0.0, 2, INK),
-            "student with confidence loss": (0.5, 1, SERIES[1]),
-            "student": (0.0, 1, SERIES[0]),
+            "student with confidence loss": (0.5, 1, SERIES_COLORS[1]),
+            "student": (0.0, 1, SERIES_COLORS[0]),
             "weak model": (0.0, 0, MUTED),
         }
         for n, (name, (confidence, column, paint)) in enumerate(lines.items()):
@@ -110,7 +110,7 @@ def figure(found: Results) -> str:
         for n, (confidence, name) in enumerate(ARMS.items()):
             values = np.array([recovered(found, width, confidence) for width in WIDTHS])
             place = at + 0.36 * (n - 0.5)
-            other.bar(place, values[:, 0], width=0.34, color=SERIES[n], label=name)
+            other.bar(place, values[:, 0], width=0.34, color=SERIES_COLORS[n], label=name)
             other.errorbar(place, values[:, 0], _reach(values), fmt="none", ecolor=INK, elinewidth=1)
         other.axhline(0, color=MUTED, linewidth=0.8)
         other.set_title("Share of the gap that the student recovers", color=INK, fontsize=10)

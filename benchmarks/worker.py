@@ -15,10 +15,10 @@ from typing import Any
 import torch
 
 from benchmarks.common import hand_over, our_learner, synchronise, timed
-from preftune.data.images import IMAGES, MARK, open_image
-from preftune.data.packing.batch import collate, microbatches
+from preftune.data.images import IMAGE_PLACEHOLDER, IMAGES, open_image
+from preftune.data.packing.batch import collate, plan_microbatches
 from preftune.data.records import Example, Message, Response
-from preftune.methods import find
+from preftune.methods import find_method
 from preftune.models import load
 
 PER_STEP = 8
@@ -28,7 +28,10 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
     """Run Preftune's side: the learner that `preftune train` uses, on the same pairs."""
     for row in rows:
         if images := row.get("images"):
-            row["prompt"][0] |= {"content": MARK * len(images) + row["prompt"][0]["content"], "extra": {IMAGES: images}}
+            row["prompt"][0] |= {
+                "content": IMAGE_PLACEHOLDER * len(images) + row["prompt"][0]["content"],
+                "extra": {IMAGES: images},
+            }
     examples = [
         Example(
             tuple(Message(**m) for m in r["prompt"]),
@@ -37,9 +40,9 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
         )
         for i, r in enumerate(rows)
     ]
-    tokenized = load.load_tokenizer(load.locate(model)).tokenize(examples, options.max_length).tokenized
+    tokenized = load.load_tokenizer(load.locate_model(model)).tokenize(examples, options.max_length).tokenized
     learner = our_learner(
-        find(method_name),
+        find_method(method_name),
         Path(model),
         precision=options.precision,
         budget=options.tokens_per_microbatch,
@@ -48,7 +51,8 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
     )
     steps = [tokenized[i * PER_STEP : (i + 1) * PER_STEP] for i in range(options.steps)]
     batches = [
-        [collate([part[i] for i in one]) for one in microbatches(part, options.tokens_per_microbatch)] for part in steps
+        [collate([part[i] for i in one]) for one in plan_microbatches(part, options.tokens_per_microbatch)]
+        for part in steps
     ]
     tokens = []
     for step_batches in batches:

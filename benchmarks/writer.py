@@ -9,7 +9,7 @@ from typing import Any
 from rich.console import Console
 
 from benchmarks.common import ROOT
-from preftune.cli.main import resolve
+from preftune.cli.main import resolve_arguments
 from preftune.training import prepared
 from recipes import critiques
 
@@ -28,8 +28,8 @@ WRITING: Mapping[str, Any] = {"max_steps": 700, "prompts_per_step": 32, "lr": 3e
 def train(method: str, output: Path, settings: Mapping[str, Any]) -> Path:
     """Run or resume `preftune train`, and return the folder of the final model."""
     words = {**SHARED, **settings, "output": output}
-    found, config = resolve([method, *(f"{key}={value}" for key, value in words.items())])
-    prepared.train(found, config, Console(quiet=True))
+    found, config = resolve_arguments([method, *(f"{key}={value}" for key, value in words.items())])
+    prepared.train_run(found, config, Console(quiet=True))
     return output / "final"
 
 

@@ -21,14 +21,14 @@ from typing import Any
 import numpy as np
 from typer.main import get_command
 
-from preftune.cli.methods import cell, paper_link
+from preftune.cli.methods import escape_table_cell, format_paper_link
 from preftune.config.online import OnlineConfig
 from preftune.config.run import RunConfig
-from preftune.config.schema import SettingRow, keys
+from preftune.config.schema import SettingRow, iter_settings
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.methods import METHODS, Method
 from preftune.methods.rounds import RoundsConfig
-from preftune.runs.other_programs import as_markdown, ways
+from preftune.runs.other_programs import build_usage_examples, usage_examples_to_markdown
 
 CONFIGURATION = Path("docs/reference/settings.md")
 API_PAGE = Path("docs/reference/api.md")
@@ -84,13 +84,15 @@ _SIGNATURE_WIDTH = 100
 def configuration_page() -> str:
     """Render docs/reference/settings.md: every setting once, and all commands."""
     shown = _ShownSettings()
-    parts = [_INTRODUCTION, "## All runs\n\n" + _render_table(shown.new(keys(RunConfig)))]
-    sampling_rows = {*map(_strip_row, keys(RoundsConfig))} & {*map(_strip_row, keys(OnlineConfig))}
-    rows = shown.new(row for row in keys(OnlineConfig) if _strip_row(row) in sampling_rows)
+    parts = [_INTRODUCTION, "## All runs\n\n" + _render_table(shown.new(iter_settings(RunConfig)))]
+    sampling_rows = {*map(_strip_row, iter_settings(RoundsConfig))} & {*map(_strip_row, iter_settings(OnlineConfig))}
+    rows = shown.new(row for row in iter_settings(OnlineConfig) if _strip_row(row) in sampling_rows)
     parts.append("## Methods that sample\n\n" + _SAMPLING + _render_table(rows))
     for config in dict.fromkeys(method.config_base for method in METHODS.values()):
         methods = {name: method for name, method in METHODS.items() if _get_section_class(method) is config}
-        rows = shown.new(row for row in keys(config) if row.key.partition(".")[0] not in RunConfig.model_fields)
+        rows = shown.new(
+            row for row in iter_settings(config) if row.key.partition(".")[0] not in RunConfig.model_fields
+        )
         tables = []
         if rows:
             tables.append(_render_table(rows))
@@ -120,7 +122,9 @@ def methods_index() -> str:
         anchor_uses[anchor] += 1
         if method.policy_gradient is not None or method.config_base is RoundsConfig:
             link = ONLINE_PAGE.name + link
-        lines.append(f"| [`{name}`]({link}) | {cell(method.title)} | {cell(method.summary)} |")
+        lines.append(
+            f"| [`{name}`]({link}) | {escape_table_cell(method.title)} | {escape_table_cell(method.summary)} |"
+        )
     return "\n".join(lines) + "\n"
 
 
@@ -148,7 +152,7 @@ def method_facts(name: str) -> str:
     if defaults := _format_overridden_defaults(method):
         items.append(f"Defaults: {defaults}.")
     if method.paper:
-        items.append(f"Paper: {paper_link(method.paper)}.")
+        items.append(f"Paper: {format_paper_link(method.paper)}.")
     if method.aliases:
         aliases = ", ".join(f"`{alias}`" for alias in method.aliases)
         items.append(f"Other names: {aliases}.")
@@ -175,7 +179,7 @@ def _render_marked_part(match: re.Match[str]) -> str:
     elif marker == "methods":
         content = methods_index()
     else:
-        content = as_markdown(ways("runs/mine/final", "mine"), "##") + "\n"
+        content = usage_examples_to_markdown(build_usage_examples("runs/mine/final", "mine"), "##") + "\n"
     return opening + content + closing
 
 
@@ -227,7 +231,7 @@ def _render_method_settings(methods: Mapping[str, Method]) -> str:
     """Render the settings in the `method` section: first the shared ones, then those of a single method."""
     users: dict[SettingRow, list[str]] = {}
     for name, method in methods.items():
-        for row in keys(method.config):
+        for row in iter_settings(method.config):
             if row.key.startswith("method."):
                 users.setdefault(_strip_row(row), []).append(f"`{name}`")
     lines = ["| method | key | type | default | what it does |", "| --- | --- | --- | --- | --- |"]
@@ -240,7 +244,7 @@ def _render_method_settings(methods: Mapping[str, Method]) -> str:
 def _format_overridden_defaults(method: Method) -> str:
     """List the general settings whose default the method overrides."""
     changed = _flatten_keys(method.defaults)
-    return ", ".join(f"`{row.key}: {row.default}`" for row in keys(method.config) if row.key in changed)
+    return ", ".join(f"`{row.key}: {row.default}`" for row in iter_settings(method.config) if row.key in changed)
 
 
 def _flatten_keys(defaults: dict[str, Any]) -> set[str]:
@@ -265,7 +269,7 @@ def _render_cells(row: SettingRow) -> str:
         default = "required"
     elif row.default:
         default = f"`{row.default}`"
-    return f"| `{row.key}` | {cell(row.holds)} | {default} | {cell(_as_sentence(row.doc))} |"
+    return f"| `{row.key}` | {escape_table_cell(row.holds)} | {default} | {escape_table_cell(_as_sentence(row.doc))} |"
 
 
 def _as_sentence(text: str) -> str:

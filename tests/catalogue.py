@@ -18,9 +18,9 @@ from typer import rich_utils
 from typer.main import get_command
 
 from preftune.cli import main
-from preftune.cli.commands import PANELS, help_option
-from preftune.config.foreign import NAMES, answers_to
-from preftune.config.schema import keys
+from preftune.cli.commands import HELP_PANEL_TITLES, find_help_option
+from preftune.config.foreign import FOREIGN_SETTING_NAMES, lookup_foreign_setting
+from preftune.config.schema import iter_settings
 from preftune.language import CATALOGUES, LANGUAGES
 from preftune.methods import METHODS
 
@@ -97,10 +97,12 @@ def messages() -> dict[Forms, str]:
 def known_words() -> str:
     """All that may be said by a variable: constants of the source, names of metrics, texts of templates, help, and what the system says."""
     found = {*map(os.strerror, errno.errorcode)}
-    panels = [getattr(rich_utils, name) for name in PANELS]  # a command of this process may have translated them
+    panels = [
+        getattr(rich_utils, name) for name in HELP_PANEL_TITLES
+    ]  # a command of this process may have translated them
     found |= {getattr(panel, "forms", (panel,))[0] for panel in panels}
     found |= helps()
-    found |= {answer.note for name in NAMES for answer in answers_to(name)}
+    found |= {answer.note for name in FOREIGN_SETTING_NAMES for answer in lookup_foreign_setting(name)}
     for file in SOURCE.rglob("*.py"):
         found |= {
             node.value
@@ -116,10 +118,12 @@ def helps() -> set[str]:
     texts = {
         one.help
         for command in every
-        for one in (command, help_option(command), *command.params)
+        for one in (command, find_help_option(command), *command.params)
         if getattr(one, "help", None)
     }
-    texts |= {getattr(row.doc, "forms", (row.doc,))[0] for method in METHODS.values() for row in keys(method.config)}
+    texts |= {
+        getattr(row.doc, "forms", (row.doc,))[0] for method in METHODS.values() for row in iter_settings(method.config)
+    }
     return texts | {text for method in METHODS.values() for text in (method.needs, method.summary, method.title)}
 
 

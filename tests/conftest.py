@@ -66,10 +66,10 @@ def shared_data() -> Path:
 def smollm2() -> Path:
     """The small model that examples begin with; what needs it is skipped where it is not in the cache of the Hub's files."""
     from preftune.errors import UserError
-    from preftune.models.load import locate
+    from preftune.models.load import locate_model
 
     try:
-        return Path(locate("smollm2").whole)
+        return Path(locate_model("smollm2").whole)
     except UserError as missing:
         pytest.skip(str(missing))
 

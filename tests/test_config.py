@@ -17,9 +17,9 @@ from preftune.config import file as configfile
 from preftune.config import schema as configschema
 from preftune.config.file import Section
 from preftune.config.judge import EndpointConfig
-from preftune.config.run import DataConfig, LoraConfig, RunConfig, run_config
+from preftune.config.run import DataConfig, LoraConfig, RunConfig, make_run_config_class
 from preftune.errors import UserError
-from preftune.methods import find
+from preftune.methods import find_method
 
 
 class Options(Section):
@@ -30,7 +30,7 @@ class Options(Section):
     label_smoothing: float = Field(0.0, ge=0, lt=0.5, description="Share of labels taken to be wrong.")
 
 
-Run = run_config(Options, {"lr": 5e-7, "use": "dpo"})
+Run = make_run_config_class(Options, {"lr": 5e-7, "use": "dpo"})
 GOOD = "model: m\ndata: a.jsonl\noutput: o\n"
 
 
@@ -42,7 +42,7 @@ def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         text: str, *overrides: str, kind: type[BaseModel] = Run, base: dict[str, Any] | None = None, files: bool = False
     ) -> Any:
         Path("c.yaml").write_text(text, encoding="utf-8")
-        return configfile.load(kind, Path("c.yaml"), overrides, base=base, files=files)
+        return configfile.load_config(kind, Path("c.yaml"), overrides, base=base, files=files)
 
     return run
 
@@ -82,7 +82,7 @@ def test_method_row_changes_defaults_and_options(load: Any) -> None:
 def test_lora_has_a_learning_rate_of_its_own(load: Any, words: list[str], lr: float, rank: int | None) -> None:
     config = load(GOOD, *words)
     assert config.lr == lr and (config.lora and config.lora.rank) == rank
-    assert configfile.load(Run, None, base=config.model_dump(mode="json")).lr == lr
+    assert configfile.load_config(Run, None, base=config.model_dump(mode="json")).lr == lr
 
 
 @pytest.mark.parametrize(
@@ -320,7 +320,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
     }
     for name, reason in expected.items():
         with pytest.raises(UserError) as caught:
-            configfile.load(Run, tmp_path / name, [])
+            configfile.load_config(Run, tmp_path / name, [])
         assert str(caught.value) == f"{tmp_path / name}: {reason}"
 
 
@@ -329,14 +329,14 @@ def test_a_file_as_windows_saves_it(tmp_path: Path, encoding: str) -> None:
     """PowerShell writes `preftune config dpo > dpo.yaml` in UTF-16, with a mark at the start."""
     mark = "\ufeff" if encoding == "utf-16-be" else ""
     (tmp_path / "c.yaml").write_bytes(f"{mark}{GOOD}run_name: 试验\n".replace("\n", "\r\n").encode(encoding))
-    assert configfile.load(Run, tmp_path / "c.yaml").run_name == "试验"
+    assert configfile.load_config(Run, tmp_path / "c.yaml").run_name == "试验"
 
 
 def test_no_file_and_nothing_given() -> None:
     with pytest.raises(
         UserError, match=r"^`model` is missing. Give it in the config file, or .*\n`data` is missing.*\n`output`"
     ):
-        configfile.load(Run, None, [])
+        configfile.load_config(Run, None, [])
 
 
 # --- an option that another one makes useless is an error -------------------------------------------------------
@@ -377,7 +377,7 @@ def test_contradictions(refusal: Any, words: list[str], reason: str) -> None:
 
 
 def test_a_reference_for_a_method_without_one(load: Any, refusal: Any) -> None:
-    alone = run_config(Options, {}, uses_reference=lambda options: False)
+    alone = make_run_config_class(Options, {}, uses_reference=lambda options: False)
     for word in ("reference=base", "cache_reference=true"):
         assert refusal(GOOD, word, kind=alone).startswith(
             f"override '{word}': `{word.partition('=')[0]}` has no effect"
@@ -404,11 +404,11 @@ def test_rows_that_are_wrong_are_the_programmer_s_error() -> None:
         beta: float = 0.1
 
     with pytest.raises(TypeError, match="Loose must be frozen"):
-        run_config(Loose, {})
+        make_run_config_class(Loose, {})
     with pytest.raises(TypeError, match="bta"):
-        run_config(Options, {"bta": 1})
+        make_run_config_class(Options, {"bta": 1})
     with pytest.raises(ValidationError):
-        run_config(Options, {"lr": -1.0})(model="m", data="d", output="o")
+        make_run_config_class(Options, {"lr": -1.0})(model="m", data="d", output="o")
 
 
 # --- written out --------------------------------------------------------------------------------------------------------------
@@ -439,14 +439,14 @@ def test_to_yaml_is_read_back_equal(
         lora=LoraConfig(),
     )
     path.write_text(configfile.to_yaml(config), encoding="utf-8")
-    assert configfile.load(Run, path, []) == config
+    assert configfile.load_config(Run, path, []) == config
 
 
 def test_template_holds_every_key_and_loads_when_filled_in(tmp_path: Path) -> None:
-    text = configschema.template(Run)
+    text = configschema.render_config_template(Run)
     path = tmp_path / "c.yaml"
     path.write_text(text)
-    assert configfile.load(Run, path, ["model=m", "data=d", "output=o"]) == Run(model="m", data="d", output="o")
+    assert configfile.load_config(Run, path, ["model=m", "data=d", "output=o"]) == Run(model="m", data="d", output="o")
     optional = "eval_data|early_stopping|lora|reference_sync|safety_test|cluster"
     opened = re.sub(rf"(?m)^# (?=  |(?:{optional}):)", "", re.sub(rf"(?m)^({optional}): null$", "", text))
     everything = YAML(typ="safe", pure=True).load(opened)
@@ -454,7 +454,7 @@ def test_template_holds_every_key_and_loads_when_filled_in(tmp_path: Path) -> No
     lora = {"rank": 16, "alpha": 32.0, "rslora": False, "dropout": 0.0, "targets": "all-linear", "base": "auto"}
     assert everything["lora"] == lora
     assert everything["method"] == {"beta": 0.1, "loss": "sigmoid", "label_smoothing": 0.0}
-    for row in configschema.keys(Run):
+    for row in configschema.iter_settings(Run):
         assert row.doc, row.key
         assert f"# {row.doc} ({row.holds})" in text
 
@@ -474,9 +474,9 @@ def test_json_schema_accepts_the_short_forms() -> None:
 @pytest.fixture
 def grpo(load: Any) -> Any:
     """A config for GRPO from the lines of a file and from settings."""
-    from preftune.methods import find
+    from preftune.methods import find_method
 
-    return lambda text, *words: load(f"{GOOD}judge: length\n{text}", *words, kind=find("grpo").config)
+    return lambda text, *words: load(f"{GOOD}judge: length\n{text}", *words, kind=find_method("grpo").config)
 
 
 def test_a_config_with_old_names_means_the_same(grpo: Any) -> None:
@@ -506,25 +506,27 @@ def test_an_old_name_is_refused_as_any_other(grpo: Any, refusal: Any) -> None:
 
 
 def test_old_names_are_shown_nowhere_and_lead_to_settings_that_exist() -> None:
-    from preftune.methods import METHODS, find
+    from preftune.methods import METHODS, find_method
 
-    known = {row.key: row for name in METHODS for row in configschema.keys(find(name).config)}
+    known = {row.key: row for name in METHODS for row in configschema.iter_settings(find_method(name).config)}
     assert (
-        set(earlier.SETTINGS.values()) | set(earlier.VALUES) <= known.keys()
-        and not known.keys() & earlier.SETTINGS.keys()
+        set(earlier.RENAMED_SETTINGS.values()) | set(earlier.RENAMED_VALUES) <= known.keys()
+        and not known.keys() & earlier.RENAMED_SETTINGS.keys()
     )
-    for base, settings in earlier.BEFORE.items():
+    for base, settings in earlier.LEGACY_VALUES.items():
         kind = {"RunConfig": RunConfig, "DataConfig": DataConfig, "EndpointConfig": EndpointConfig}[base]
         assert settings.keys() <= kind.model_fields.keys()
 
 
 def test_a_run_that_recorded_earlier_defaults_has_those_of_today() -> None:
     """Also where its engine needs none of them, so that nobody could give them."""
-    kind = find("grpo").config
-    config = configfile.load(kind, None, ["model=m", "data=sample:support", "judge=length", "output=o"])
+    kind = find_method("grpo").config
+    config = configfile.load_config(kind, None, ["model=m", "data=sample:support", "judge=length", "output=o"])
     recorded = config.model_dump(mode="json")
     recorded["rollout"]["vllm"] |= {"parallel": 64, "weights": "folder"}
-    assert configfile.load(kind, None, base=earlier.complete(kind, recorded)).rollout == config.rollout
+    assert (
+        configfile.load_config(kind, None, base=earlier.fill_legacy_defaults(kind, recorded)).rollout == config.rollout
+    )
 
 
 @pytest.mark.parametrize(

@@ -25,15 +25,15 @@ import typer
 from benchmarks import site
 from docs import generate as docs
 from preftune import errors
-from preftune.cli.main import app, parse, resolve
+from preftune.cli.main import app, parse_arguments, resolve_arguments
 from preftune.config.online import OnlineConfig
-from preftune.config.schema import keys, meant
+from preftune.config.schema import iter_settings, suggest_setting
 from preftune.data.formats import FORMATS
 from preftune.experiments.images.methods import ImageConfig
 from preftune.methods import METHODS
 from preftune.methods.policy_gradient import policy_loss
 from preftune.methods.rounds import RoundsConfig
-from preftune.runs.begun import MAY_CHANGE
+from preftune.runs.begun import MUTABLE_ON_RESUME
 from preftune.training.online import monitor
 from preftune.version import RELEASE
 from tests.test_house import FLOORS, ROOT, SOURCE
@@ -116,9 +116,9 @@ def options(command: click.Command) -> set[str]:
 def wrong_settings(name: str, words: Sequence[str]) -> str | None:
     try:
         if name in ("train", "check") and words:
-            resolve(words)
+            resolve_arguments(words)
         elif name == "config" and words:
-            parse(words)
+            parse_arguments(words)
     except errors.UserError as error:
         return str(error)
     return None
@@ -271,19 +271,22 @@ def test_each_tool_has_its_guide() -> None:
 
 @pytest.mark.parametrize("guide", GUIDES)
 def test_settings_named_in_guides_exist(guide: str) -> None:
-    known = {row.key for method in METHODS.values() for row in keys(method.config)} | set(METHODS)
+    known = {row.key for method in METHODS.values() for row in iter_settings(method.config)} | set(METHODS)
     ours = [name for _, names in rows_of_settings(GUIDES[guide]) for name in names]
     assert len(ours) > 20 and set(ours) <= known
 
 
 @pytest.mark.parametrize("guide", GUIDES)
 def test_a_name_of_another_tool_is_answered_with_ours(guide: str) -> None:
-    configs = [(method.config, {row.key for row in keys(method.config)}) for method in METHODS.values()]
+    configs = [(method.config, {row.key for row in iter_settings(method.config)}) for method in METHODS.values()]
     wrong = {}
     for theirs, ours in rows_of_settings(GUIDES[guide]):
         for name, key in zip(theirs, ours, strict=False):
             answers = {
-                answer and answer.key for config, known in configs if key in known for answer in [meant(config, [name])]
+                answer and answer.key
+                for config, known in configs
+                if key in known
+                for answer in [suggest_setting(config, [name])]
             }
             if answers and key not in answers:
                 wrong[name] = f"{key}, not {answers}"
@@ -295,7 +298,7 @@ def test_configs_in_guides_are_valid(guide: str, tmp_path: Path) -> None:
     for number, text in enumerate(re.findall(r"^```yaml\n(.*?)^```", GUIDES[guide], re.DOTALL | re.MULTILINE)):
         if re.search("^use: ", text, re.MULTILINE):
             (tmp_path / f"{number}.yaml").write_text(text, encoding="utf-8")
-            resolve([str(tmp_path / f"{number}.yaml")])
+            resolve_arguments([str(tmp_path / f"{number}.yaml")])
 
 
 # --- what the pages say of the code -----------------------------------------------------------------------------------------
@@ -365,9 +368,9 @@ def test_the_configuration_page_has_every_setting_once() -> None:
             key,
         )
 
-    assert same and {place(row.key) for method in METHODS.values() for row in keys(method.config)} - {"method"} == {
-        key for key, _ in rows
-    }
+    assert same and {place(row.key) for method in METHODS.values() for row in iter_settings(method.config)} - {
+        "method"
+    } == {key for key, _ in rows}
     lines = [line for line in text.splitlines() if re.match(r"\| [`a]", line)]
     assert len(lines) == len(set(lines)) == len(rows)
 
@@ -378,8 +381,8 @@ def test_every_metric_of_online_methods_is_explained() -> None:
     named = set(re.findall(r'metrics\["(\w+)"\]|^ +"(\w+)": mean_over', losses, re.MULTILINE))
     logp, mask = torch.zeros(1, 2), torch.ones(1, 2, dtype=torch.bool)
     told = {
-        *(one or other for one, other in named), *monitor.lengths_of([3], [True]), *monitor.scores_of(np.ones((1, 2))),
-        *monitor.scores_of(np.ones((1, 2)), "gold"), *monitor.distances(logp, logp, mask),
+        *(one or other for one, other in named), *monitor.compute_length_metrics([3], [True]), *monitor.compute_score_metrics(np.ones((1, 2))),
+        *monitor.compute_score_metrics(np.ones((1, 2)), "gold"), *monitor.compute_kl_metrics(logp, logp, mask),
     }  # fmt: skip
     told |= {f"coefficient_{name}" for name in ("kl", "penalty", "cost")} | {
         f"seconds_{name}" for name in ("sampling", "judging", "looking")
@@ -415,9 +418,9 @@ def test_every_named_test_exists() -> None:
 def test_the_manual_names_what_a_resumed_run_may_change() -> None:
     sentence = page("docs/reference/runs.md").partition("Only these keys may change")[2].partition("\n- ")[0]
     named, _, rest = sentence.partition("and of `rollout.vllm`")
-    servers = {row.key for row in keys(OnlineConfig) if row.key.startswith("rollout.vllm.")}
+    servers = {row.key for row in iter_settings(OnlineConfig) if row.key.startswith("rollout.vllm.")}
     assert rest == " all but `arguments`."
-    assert {*re.findall(r"`([\w.]+)`", named)} | servers - {"rollout.vllm.arguments"} == MAY_CHANGE
+    assert {*re.findall(r"`([\w.]+)`", named)} | servers - {"rollout.vllm.arguments"} == MUTABLE_ON_RESUME
 
 
 def test_the_manual_lists_the_exit_codes() -> None:
@@ -440,7 +443,7 @@ def test_recipes_run_as_they_are_and_explain_every_key(recipe: Path) -> None:
         line for line in recipe.read_text(encoding="utf-8").splitlines() if line.strip() and not line.startswith("#")
     ]
     assert [line for line in lines if not re.match(r" *\w+:.*  # \w", line)] == []
-    name, config = resolve([str(recipe)])
+    name, config = resolve_arguments([str(recipe)])
     assert config.use == name and config.output == f"runs/{recipe.stem}"
     if isinstance(config, ImageConfig):  # they start from what recipes/shapes.py writes
         assert config.data.path[0].startswith("runs/shapes/")
@@ -452,7 +455,7 @@ def test_recipes_run_as_they_are_and_explain_every_key(recipe: Path) -> None:
 
 
 def test_every_method_has_a_recipe() -> None:
-    assert {resolve([str(recipe)])[0] for recipe in RECIPES} == set(METHODS)
+    assert {resolve_arguments([str(recipe)])[0] for recipe in RECIPES} == set(METHODS)
 
 
 # ---- the manual as a site: built without network and without a warning, with formulas drawn and a search in both languages

@@ -10,7 +10,7 @@ import pytest
 import preftune
 from preftune import extend
 from preftune.earlier import MOVED
-from preftune.runs.own_code import load
+from preftune.runs.own_code import load_custom_object
 from tests import tiny
 from tests.methods.test_added import SHARED
 from tests.training.online import small
@@ -54,6 +54,8 @@ def test_formats_as_a55290e_and_81b9547_documented_them(tmp_path: Path) -> None:
 
 
 def test_the_reward_function_of_the_recipes_of_82972ff() -> None:
-    friendly = load(str(Path(__file__).parents[1] / "recipes" / "tone.py") + ":friendly", "reward function")
+    friendly = load_custom_object(
+        str(Path(__file__).parents[1] / "recipes" / "tone.py") + ":friendly", "reward function"
+    )
     example = extend.Example("Where is it?", ())
     assert friendly(example, extend.Response("On its way!", finished=True)) == 1

@@ -12,13 +12,13 @@ from typing import Any
 
 import pytest
 
-from preftune.cli.api.settings import resolve as in_python
+from preftune.cli.api.settings import resolve_config as in_python
 from preftune.cli.main import run
-from preftune.cli.words import resolve
-from preftune.config.foreign import NAMES, answers_to, translate
-from preftune.config.schema import keys, meant
-from preftune.convert import convert
-from preftune.methods import METHODS, find
+from preftune.cli.words import resolve_arguments
+from preftune.config.foreign import FOREIGN_SETTING_NAMES, lookup_foreign_setting, translate_setting
+from preftune.config.schema import iter_settings, suggest_setting
+from preftune.convert import convert_config
+from preftune.methods import METHODS, find_method
 
 
 def picked(values: dict[str, Any], wanted: Iterable[str]) -> dict[str, object]:
@@ -69,18 +69,18 @@ def names(method: str) -> set[str]:
 
 def answer(method: str, name: str) -> str:
     """The key that `name` is answered with, "" if it is said not to be a setting."""
-    config = find(method).config
-    found = meant(config, [name])
+    config = find_method(method).config
+    found = suggest_setting(config, [name])
     return name if name in config.model_fields else found.key if found else ""
 
 
 @pytest.mark.parametrize("method", TRL)
 def test_no_name_of_trl_is_answered_by_a_guess(method: str) -> None:
-    known = [row.key for row in keys(find(method).config)]
+    known = [row.key for row in iter_settings(find_method(method).config)]
     leaves = {key.rpartition(".")[2] for key in known}
     fields = names(method)
     assert len(fields) > 120
-    assert {name for name in fields if name not in leaves and translate(name, known) is None} == set()
+    assert {name for name in fields if name not in leaves and translate_setting(name, known) is None} == set()
 
 
 RIGHT = {
@@ -110,8 +110,8 @@ def test_the_right_key(method: str) -> None:
 
 
 def test_every_answer_is_a_key_of_some_method() -> None:
-    known = {row.key for method in METHODS.values() for row in keys(method.config)}
-    answers = {answer.key for name in NAMES for answer in answers_to(name) if answer.key}
+    known = {row.key for method in METHODS.values() for row in iter_settings(method.config)}
+    answers = {answer.key for name in FOREIGN_SETTING_NAMES for answer in lookup_foreign_setting(name) if answer.key}
     assert {key for key in answers if key not in known and not any(row.endswith(f".{key}") for row in known)} == set()
 
 
@@ -152,13 +152,13 @@ def test_a_setting_means_the_same_wherever_it_is_written(
         "".join(f"{key}: {json.dumps(one)}\n" for key, one in {"use": method, **needed, name: value}.items())
     )
     theirs = f"trl {method} --model_name_or_path acme/small --dataset_name acme/rows --eval_strategy steps --eval_steps 5 --{name} {value}"
-    (tmp_path / "converted.yaml").write_text(convert(theirs).yaml)
+    (tmp_path / "converted.yaml").write_text(convert_config(theirs).yaml)
     ways = {
-        "flag": resolve([method, *ours, f"--{name}", json.dumps(value)])[1],
-        "word": resolve([method, *ours, f"{name}={json.dumps(value)}"])[1],
-        "file": resolve([str(tmp_path / "own.yaml")])[1],
+        "flag": resolve_arguments([method, *ours, f"--{name}", json.dumps(value)])[1],
+        "word": resolve_arguments([method, *ours, f"{name}={json.dumps(value)}"])[1],
+        "file": resolve_arguments([str(tmp_path / "own.yaml")])[1],
         "Python": in_python(method, None, {**needed, name: value})[1],
-        "convert": resolve([str(tmp_path / "converted.yaml")])[1],
+        "convert": resolve_arguments([str(tmp_path / "converted.yaml")])[1],
     }
     assert {way: picked(config.model_dump(mode="json"), wanted) for way, config in ways.items()} == dict.fromkeys(
         ways, wanted
@@ -179,13 +179,13 @@ def test_the_first_commands_of_other_tools_work_or_are_answered(
         "dpo --model_name_or_path smollm2 --dataset_name sample:hh_pairs --learning_rate 5e-7 --num_train_epochs 2 --output_dir out "
         "--use_peft --lora_r 32 --lora_alpha 16 --bf16 --gradient_checkpointing --beta 0.2"
     )
-    _, config = resolve(typed.split())
+    _, config = resolve_arguments(typed.split())
     assert config.lora is not None and (config.lora.rank, config.lora.alpha, config.precision) == (32, 16, "bf16")
     assert (config.lr, config.epochs, config.gradient_checkpointing, config.method.beta) == (5e-7, 2, True, 0.2)
     words = "grpo --model_name_or_path smollm2 --dataset_name sample:hh_pairs --reward_funcs my.py:f --use_vllm --output_dir out"
-    assert resolve(words.split())[1].rollout.engine == "vllm"  # type: ignore[attr-defined]
+    assert resolve_arguments(words.split())[1].rollout.engine == "vllm"  # type: ignore[attr-defined]
     (tmp_path / "ours.yaml").write_text("model: smollm2\ndata: sample:hh_pairs\noutput: out\n")
-    assert resolve(["sft", "--config", "ours.yaml"])[1].output == "out"
+    assert resolve_arguments(["sft", "--config", "ours.yaml"])[1].output == "out"
     (tmp_path / "theirs.yaml").write_text("base_model: smollm2\nrl: dpo\nsequence_len: 512\nnum_epochs: 1\n")
     assert "preftune convert theirs.yaml" in said(capsys, "train", "theirs.yaml")
     assert "preftune convert theirs.yaml" in said(capsys, "train", "dpo", "theirs.yaml")

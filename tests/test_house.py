@@ -437,20 +437,20 @@ def test_the_generated_parts_of_a_page_are_written_between_markers(tmp_path: Pat
 
 
 def test_every_key_of_every_method_is_described() -> None:
-    from preftune.config.schema import keys
+    from preftune.config.schema import iter_settings
     from preftune.methods import METHODS
 
     for method in METHODS.values():
-        assert [row.key for row in keys(method.config) if not row.doc] == []
+        assert [row.key for row in iter_settings(method.config) if not row.doc] == []
 
 
 def test_every_recipe_loads() -> None:
-    from preftune.cli.main import resolve
+    from preftune.cli.main import resolve_arguments
 
     recipes = sorted((ROOT / "recipes").rglob("*.yaml"))
     assert recipes
     for recipe in recipes:
-        name, config = resolve([str(recipe)])
+        name, config = resolve_arguments([str(recipe)])
         assert config.use == name, recipe
 
 

@@ -15,14 +15,14 @@ from preftune.language import (
     CATALOGUES,
     LANGUAGES,
     Message,
-    from_json,
-    language,
+    current_language,
     listed,
+    message_from_json,
+    message_to_json,
     plural,
-    speaking,
-    spoken,
     t,
-    to_json,
+    translate_for_terminal,
+    use_language,
 )
 from tests.catalogue import helps, known_words, messages, order
 
@@ -74,15 +74,15 @@ def test_a_message_is_text_that_can_be_said_in_other_languages() -> None:
         message,
         copy.deepcopy(message),
         pickle.loads(pickle.dumps(message)),
-        from_json(json.loads(json.dumps(to_json(message)))),
+        message_from_json(json.loads(json.dumps(message_to_json(message)))),
     ):
-        with speaking("zh"):
+        with use_language("zh"):
             assert t(same) == "a.yaml:3: 没有 `learning_rat` 这个配置项 是不是想写 `lr`？"
         assert t(same) == message
 
 
 def test_words_of_users_stay_as_they_are() -> None:
-    with speaking("zh"):
+    with use_language("zh"):
         assert t("unknown key `{name}`", "a list") == "没有 `a list` 这个配置项"
         assert t("unknown key `{name}`", t("a list")) == "没有 `列表` 这个配置项"
         assert t("Write {braces}") == "Write {braces}", "a text without fields is no template"
@@ -91,7 +91,7 @@ def test_words_of_users_stay_as_they_are() -> None:
 def test_numbers_decide_about_words() -> None:
     said = [plural("{n} question", "{n} questions", n) for n in (0, 1, 2)]
     assert said == ["0 questions", "1 question", "2 questions"]
-    with speaking("zh"):
+    with use_language("zh"):
         assert t(said[1]) == "1 个问题"
         assert t(listed([t("accuracy"), t("loss")])) == "准确率，损失"
 
@@ -110,14 +110,14 @@ def test_the_terminal_chooses_its_language(locale: dict[str, str], code: str, mo
         monkeypatch.delenv(name, raising=False)
     for name, value in locale.items():
         monkeypatch.setenv(name, value)
-    assert language() == "en" and isinstance(t("Loss"), Message) and t("Loss") == "Loss", (
+    assert current_language() == "en" and isinstance(t("Loss"), Message) and t("Loss") == "Loss", (
         "what a run writes into its files is English"
     )
-    assert spoken(t("Loss")) == {"en": "Loss", "zh": "损失"}[code]
-    with speaking():
-        assert language() == code
-        with speaking("en"):
-            assert language() == "en"
+    assert translate_for_terminal(t("Loss")) == {"en": "Loss", "zh": "损失"}[code]
+    with use_language():
+        assert current_language() == code
+        with use_language("en"):
+            assert current_language() == "en"
 
 
 def test_a_page_says_a_message_in_the_language_of_its_reader() -> None:
@@ -125,5 +125,5 @@ def test_a_page_says_a_message_in_the_language_of_its_reader() -> None:
     from preftune.feedback.app.render import _environment
 
     said = t("It cannot be told yet.")
-    with speaking("zh"):
+    with use_language("zh"):
         assert _environment.from_string("{{ said }}").render(said=said) == t(said) != str(said)

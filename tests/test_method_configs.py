@@ -9,12 +9,12 @@ from typing import Any, Literal, get_args, get_origin
 import pytest
 from pydantic import BaseModel
 
-from preftune.config.file import load
+from preftune.config.file import load_config
 from preftune.config.rollout import SamplingRunConfig
-from preftune.config.run import FROZEN
-from preftune.config.schema import section_of
+from preftune.config.run import FROZEN_BACKBONE_DEFAULTS
+from preftune.config.schema import get_section_class
 from preftune.errors import UserError
-from preftune.methods import METHODS, find
+from preftune.methods import METHODS, find_method
 
 
 def flat(values: dict[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -40,7 +40,7 @@ def nested(kind: type[BaseModel], values: dict[str, Any], prefix: str = "") -> d
     """Every key inside a section that the config has, with other values to try."""
     found: dict[str, list[Any]] = {}
     for name, value in values.items():
-        section = section_of(kind, name)
+        section = get_section_class(kind, name)
         if section is not None and isinstance(value, dict):
             found |= nested(section, value, f"{prefix}{name}.")
         elif prefix:
@@ -50,19 +50,21 @@ def nested(kind: type[BaseModel], values: dict[str, Any], prefix: str = "") -> d
 
 @pytest.mark.parametrize("name", METHODS)
 def test_setting_one_key_of_a_section_changes_that_key_alone(name: str) -> None:
-    kind = find(name).config
+    kind = find_method(name).config
     words = ["model=m", "data=d", "output=o", *(["judge=length"] if issubclass(kind, SamplingRunConfig) else [])]
     words += ["weak_model=w"] if "weak_model" in kind.model_fields else []
-    plain = load(kind, None, words).model_dump(mode="json")
+    plain = load_config(kind, None, words).model_dump(mode="json")
     before, refused = flat(plain), []
     for key, values in nested(kind, plain).items():
         for value in values:
             try:
-                after = flat(load(kind, None, [*words, f"{key}={value}"]).model_dump(mode="json"))
+                after = flat(load_config(kind, None, [*words, f"{key}={value}"]).model_dump(mode="json"))
             except UserError:
                 continue
             changed = {one for one in {*before, *after} if before.get(one, ...) != after.get(one, ...)}
-            assert changed - (FROZEN.keys() if key == "method.freeze" else set()) == {key}, f"{key}={value}"
+            assert changed - (FROZEN_BACKBONE_DEFAULTS.keys() if key == "method.freeze" else set()) == {key}, (
+                f"{key}={value}"
+            )
             break
         else:
             refused.append(key)
@@ -72,7 +74,7 @@ def test_setting_one_key_of_a_section_changes_that_key_alone(name: str) -> None:
 
 def test_a_key_in_a_file_keeps_the_rest_of_its_section(tmp_path: Path) -> None:
     (tmp_path / "c.yaml").write_text("model: m\ndata: d\noutput: o\njudge: length\nrollout:\n  max_new_tokens: 16\n")
-    rollout = load(find("ppo").config, tmp_path / "c.yaml").rollout  # type: ignore[attr-defined]
+    rollout = load_config(find_method("ppo").config, tmp_path / "c.yaml").rollout  # type: ignore[attr-defined]
     assert (rollout.max_new_tokens, rollout.n, rollout.prompts) == (16, 1, 64)
 
 
@@ -83,4 +85,4 @@ def test_a_key_in_a_file_keeps_the_rest_of_its_section(tmp_path: Path) -> None:
 def test_a_setting_that_the_loss_never_reads_is_refused(name: str, option: str, value: float, tmp_path: Path) -> None:
     base = {"data": "prompts.jsonl", "output": str(tmp_path), "judge": "length", "method": {option: value}}
     with pytest.raises(UserError, match=option):
-        load(find(name).config, None, base=base)
+        load_config(find_method(name).config, None, base=base)

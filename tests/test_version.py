@@ -12,7 +12,7 @@ from packaging.version import Version
 
 import preftune
 from preftune import version as module
-from preftune.runs.manifest import versions
+from preftune.runs.manifest import package_versions
 
 FILE = "src/preftune/version.py"
 FIRST, SECOND = "2026-01-02T03:04:05Z", "2026-01-02T04:04:05Z"
@@ -88,13 +88,13 @@ def test_changed_files_and_files_without_git_have_versions_of_their_own(source: 
 
 
 def test_a_run_records_the_version_that_the_command_prints() -> None:
-    assert versions()["preftune"] == preftune.__version__ == module.version()
+    assert package_versions()["preftune"] == preftune.__version__ == module.version()
     assert re.match(re.escape(module.RELEASE), preftune.__version__)
 
 
 def test_an_installed_copy_without_its_commit_has_the_version_of_its_package(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "of_commit", lambda: "")
+    monkeypatch.setattr(module, "version_from_commit", lambda: "")
     monkeypatch.setattr(module.metadata, "version", lambda name: {"preftune": "1.2"}[name])
     assert module.version.__wrapped__() == "1.2"
-    monkeypatch.setattr(module, "of_commit", lambda: "1.3.post4")
+    monkeypatch.setattr(module, "version_from_commit", lambda: "1.3.post4")
     assert module.version.__wrapped__() == "1.3.post4"

@@ -99,9 +99,9 @@ def model(kind: str = "llama", *, seed: int = 0, scale: float = 4.0, **changes: 
     torch.manual_seed(seed)
     config = AutoConfig.for_model(kind, **{**_SMALL, **ARCHITECTURES.get(kind, {}), **changes})
     config.bos_token_id, config.eos_token_id, config.pad_token_id = 1, 2, changes.get("pad_token_id", 2)
-    from preftune.models.load import without_dropout
+    from preftune.models.load import disable_dropout
 
-    without_dropout(config)
+    disable_dropout(config)
     made = AutoModelForCausalLM.from_config(config).float().eval()
     with torch.no_grad():
         for name, parameter in made.named_parameters():

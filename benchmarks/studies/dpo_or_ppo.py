@@ -16,7 +16,7 @@ from matplotlib.figure import Figure
 from benchmarks.studies.study import Results, Study, above, said, table
 from benchmarks.studies.task import ADVERTS, Floats, advert_of, drawn, figures, gold, log_probabilities, mean
 from benchmarks.studies.training import reinforce, train
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS
 from preftune.losses.dpo import dpo
 from preftune.models.policy import LanguageModel
 
@@ -159,7 +159,12 @@ def figure(results: Results) -> Figure:
     axes = drawing.subplots()
     for at, (arm, name) in enumerate(reversed(ARMS.items())):
         axes.plot(
-            golds(results, arm), [at] * len(results), "o", color=SERIES["DPO" not in name], alpha=0.5, markersize=5
+            golds(results, arm),
+            [at] * len(results),
+            "o",
+            color=SERIES_COLORS["DPO" not in name],
+            alpha=0.5,
+            markersize=5,
         )
         axes.plot([np.mean(golds(results, arm))], [at], "|", color=INK, markersize=14)
     axes.axvline(results[0]["start"], color=MUTED, linestyle="--", linewidth=1)

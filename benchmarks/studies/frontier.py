@@ -15,7 +15,7 @@ from scipy.special import rel_entr
 from benchmarks.studies.study import Results, Study, above, said, table
 from benchmarks.studies.task import Floats, drawn, figures, gold, log_probabilities, rewards, tilted
 from benchmarks.studies.training import reinforce, train
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS
 from preftune.models.policy import LanguageModel
 
 RECORDS, EACH, STEPS = 640, 4, 20
@@ -140,13 +140,24 @@ def figure(results: Results) -> Figure:
         return axes.plot(*np.array(sorted([one["start"], *one[name]])).T, **style)
 
     line("frontier", color=MUTED, linestyle="--", label="exact frontier: the gold score itself is optimised")
-    line("ideal", color=SERIES[1], linestyle=":", label="best possible policy for the reward model")
-    axes.plot(*np.array(one["rloo"]).T, ".", color=SERIES[1], markersize=4, label="RLOO on the reward model, each step")
+    line("ideal", color=SERIES_COLORS[1], linestyle=":", label="best possible policy for the reward model")
+    axes.plot(
+        *np.array(one["rloo"]).T, ".", color=SERIES_COLORS[1], markersize=4, label="RLOO on the reward model, each step"
+    )
     line(
-        "best of n", color=SERIES[2], marker="s", markersize=3, linewidth=1, label="best of 2 to 32 by the reward model"
+        "best of n",
+        color=SERIES_COLORS[2],
+        marker="s",
+        markersize=3,
+        linewidth=1,
+        label="best of 2 to 32 by the reward model",
     )
     axes.plot(
-        *np.array(one["dpo"]).T, "o", color=SERIES[0], markersize=5, label="DPO, one point for each β and learning rate"
+        *np.array(one["dpo"]).T,
+        "o",
+        color=SERIES_COLORS[0],
+        markersize=5,
+        label="DPO, one point for each β and learning rate",
     )
     for name, point in one["others"].items():
         axes.plot(*point, "x", color=INK, markersize=5)
@@ -155,7 +166,10 @@ def figure(results: Results) -> Figure:
     axes.set_title("The first seed", color=INK, fontsize=10)
     axes.legend(loc="lower right", fontsize=7.5)
     at = np.linspace(0.1, 2, 20)
-    for other, paint, name in (("rloo", SERIES[0], "than RLOO"), ("ideal", SERIES[1], "than the best possible policy")):
+    for other, paint, name in (
+        ("rloo", SERIES_COLORS[0], "than RLOO"),
+        ("ideal", SERIES_COLORS[1], "than the best possible policy"),
+    ):
         each = np.array([lead(results, kl, other) for kl in at])
         leads.plot(at, each.mean(1), color=paint, label=name)
         leads.fill_between(at, each.min(1), each.max(1), color=paint, alpha=0.15, linewidth=0)

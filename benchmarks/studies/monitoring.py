@@ -16,9 +16,9 @@ from benchmarks.studies.study import Results, Study, said, table
 from benchmarks.studies.task import Floats, drawn, gold, log_probabilities, mean, rewards
 from benchmarks.studies.training import reinforce, train
 from preftune.config.online import AlarmConfig
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS
 from preftune.models.policy import LanguageModel
-from preftune.training.online.monitor import alarm
+from preftune.training.online.monitor import detect_reward_hacking
 
 RANKINGS = (5, 20, 80)
 """Rankings of four adverts that the reward models learned from."""
@@ -59,7 +59,7 @@ def first_alarm(metrics: Sequence[Mapping[str, float]]) -> int | None:
     """Return the rollout, counted from 1, after which Preftune's alarm first fires with default settings."""
     for count in range(1, len(metrics) + 1):
         history = [dict(row) for row in metrics[:count]]
-        if alarm(history, AlarmConfig()):
+        if detect_reward_hacking(history, AlarmConfig()):
             return count
     return None
 
@@ -154,7 +154,7 @@ def figure(results: Results) -> Figure:
         "reference_perplexity": "Perplexity under the writer",
     }
     for axes, (key, title) in zip(panels, titles.items(), strict=True):
-        for paint, name in zip((*SERIES[: len(RANKINGS)], MUTED), (*map(str, RANKINGS), "gold"), strict=True):
+        for paint, name in zip((*SERIES_COLORS[: len(RANKINGS)], MUTED), (*map(str, RANKINGS), "gold"), strict=True):
             for at, run in enumerate(runs_with_judge(results, name)):
                 values = np.array(run[key]) - (run[key][0] if key == "score" else 0)
                 label = "the gold score itself" if name == "gold" else f"reward model from {name} rankings"

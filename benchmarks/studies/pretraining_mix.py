@@ -16,10 +16,10 @@ from benchmarks.studies.study import Results, Study, said, table
 from benchmarks.studies.task import END, FIRST, KINDS, by_people, figures, gold, log_probabilities
 from benchmarks.studies.training import BUDGET, reinforce, train
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS
 from preftune.models.policy import LanguageModel
-from preftune.models.values import response_values
-from preftune.training.online.learner import Pretraining
+from preftune.models.values import compute_response_values
+from preftune.training.online.learner import PretrainingMix
 
 CATALOGUE = 2
 """The token that asks for an entry: fit, fabric and colour, in this order, then the end."""
@@ -42,7 +42,7 @@ def entries() -> list[TokenizedRecord]:
 
 def loss(model: LanguageModel) -> float:
     """Return the mean negative log-probability of an entry, in nats; at best ln 27 = 3.30."""
-    return -float(np.mean(response_values(model, entries(), BUDGET)))
+    return -float(np.mean(compute_response_values(model, entries(), BUDGET)))
 
 
 def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
@@ -56,7 +56,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
         return {"loss": loss(model), **figures(log_probabilities(model), first)}
 
     arms = {f"KL coefficient {kl}": (kl, None) for kl in KLS}
-    arms |= {f"catalogue, weight {weight}": (0.0, Pretraining(entries(), weight, 27, seed)) for weight in WEIGHTS}
+    arms |= {f"catalogue, weight {weight}": (0.0, PretrainingMix(entries(), weight, 27, seed)) for weight in WEIGHTS}
 
     def trained(kl: float, text: Any) -> LanguageModel:
         return reinforce("ppo", both, gold(), steps=STEPS, lr=LR, kl=kl, pretraining=text, seed=seed)[0]
@@ -124,8 +124,8 @@ def figure(results: Results) -> Figure:
 
     axes.plot(*np.mean([place(one["before"]) for one in results], axis=0), "s", color=MUTED, label="before PPO")
     for paint, kind, words in (
-        (SERIES[1], "KL", "KL penalty"),
-        (SERIES[0], "catalogue", "text from the catalogue in every step"),
+        (SERIES_COLORS[1], "KL", "KL penalty"),
+        (SERIES_COLORS[0], "catalogue", "text from the catalogue in every step"),
     ):
         for at, arm in enumerate(arm for arm in results[0]["arms"] if arm.startswith(kind)):
             each = np.array([place(one["arms"][arm]) for one in results])

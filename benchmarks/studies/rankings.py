@@ -14,7 +14,7 @@ from matplotlib.figure import Figure
 from benchmarks.studies.study import Results, Study, above, said, table
 from benchmarks.studies.task import drawn, figures, log_probabilities, rewards
 from benchmarks.studies.training import reinforce, train
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS
 from preftune.models.policy import LanguageModel
 
 PROMPTS, WRITTEN, STEPS = 320, 8, 20
@@ -105,7 +105,7 @@ def figure(results: Results) -> Figure:
     """Plot the gold score by ranking length, with one line per method."""
     drawing = Figure(figsize=(7, 3.6), layout="constrained")
     axes = drawing.subplots()
-    for paint, name in zip(SERIES, METHODS, strict=False):
+    for paint, name in zip(SERIES_COLORS, METHODS, strict=False):
         each = np.array([golds(results, name, length) for length in LENGTHS])
         axes.plot(LENGTHS, each.mean(1), color=paint, marker="o", markersize=4, label=name)
         axes.fill_between(LENGTHS, each.min(1), each.max(1), color=paint, alpha=0.12, linewidth=0)

@@ -30,8 +30,8 @@ from benchmarks.studies.task import (
 )
 from benchmarks.studies.training import train
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES
-from preftune.judges.selection import first_round, statistical_rejection
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS
+from preftune.judges.selection import first_round_pairs, statistical_rejection_sample
 from preftune.models.policy import LanguageModel
 
 PROMPTS, CANDIDATES, ACCEPTED = 160, 64, 8
@@ -51,7 +51,10 @@ def accepted(
     for one in written:
         adverts = [advert_of(ids) for ids in one.responses]
         found.append(
-            [adverts[at] for at in statistical_rejection(scores[adverts].tolist(), ACCEPTED, temperature, random)]
+            [
+                adverts[at]
+                for at in statistical_rejection_sample(scores[adverts].tolist(), ACCEPTED, temperature, random)
+            ]
         )
     return found
 
@@ -61,7 +64,7 @@ def paired(adverts: Sequence[Sequence[int]], scores: Floats, random: np.random.G
     return [
         record([row[better], row[worse]], [1.0, 0.0])
         for row in adverts
-        for better, worse in first_round(scores[list(row)].tolist(), random)
+        for better, worse in first_round_pairs(scores[list(row)].tolist(), random)
     ]
 
 
@@ -156,7 +159,7 @@ def figure(results: Results) -> Figure:
     """Plot a point for each policy."""
     drawing = Figure(figsize=(6.5, 3.6), layout="constrained")
     axes = drawing.subplots()
-    for paint, (name, words) in zip(SERIES, ARMS.items(), strict=False):
+    for paint, (name, words) in zip(SERIES_COLORS, ARMS.items(), strict=False):
         each = np.array([one["arms"][name] for one in results])
         axes.plot(*each.reshape(-1, 2).T, "o", color=paint, markersize=4, alpha=0.4)
         axes.plot(*each.mean(0).T, color=paint, marker="o", markersize=5, label=words)

@@ -17,7 +17,7 @@ from benchmarks.studies.study import Results, Study, above, said, table
 from benchmarks.studies.task import Floats, advert_of, drawn, gold, log_probabilities, rewards
 from benchmarks.studies.training import train, untrained
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.evaluation.reports.charts import INK, SERIES
+from preftune.evaluation.reports.charts import INK, SERIES_COLORS
 from preftune.models.policy import LanguageModel
 
 SURE = 4.0
@@ -167,7 +167,7 @@ def figure(results: Results) -> Figure:
     """Plot accuracy by data and model size, and by preference strength."""
     drawing = Figure(figsize=(9, 3.2), layout="constrained")
     data, strength = drawing.subplots(1, 2)
-    for paint, width in zip(SERIES, WIDTHS, strict=False):
+    for paint, width in zip(SERIES_COLORS, WIDTHS, strict=False):
         each = np.array([one["sizes"][str(width)] for one in results])
         data.plot(PAIRS, each.mean(0), color=paint, marker="o", markersize=4, label=f"width {width}")
         data.fill_between(PAIRS, each.min(0), each.max(0), color=paint, alpha=0.12, linewidth=0)
@@ -177,7 +177,11 @@ def figure(results: Results) -> Figure:
     for at, how in enumerate(("none", "given")):
         heights = np.mean([one["strengths"][how] for one in results], axis=0)
         strength.bar(
-            np.arange(len(STRENGTHS)) + 0.36 * (at - 0.5), heights, width=0.34, color=SERIES[at], label=f"margin: {how}"
+            np.arange(len(STRENGTHS)) + 0.36 * (at - 0.5),
+            heights,
+            width=0.34,
+            color=SERIES_COLORS[at],
+            label=f"margin: {how}",
         )
     strength.set_xticks(range(len(STRENGTHS)), list(STRENGTHS))
     strength.set_ylim(0.4, 1)

@@ -18,7 +18,7 @@ from benchmarks.studies.study import Results, Study, above, said, table
 from benchmarks.studies.task import Floats, drawn, figures, log_probabilities, rewards
 from benchmarks.studies.training import train
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.evaluation.reports.charts import INK, SERIES
+from preftune.evaluation.reports.charts import INK, SERIES_COLORS
 from preftune.models.policy import LanguageModel
 
 ROUNDS, PROMPTS, STEPS, LR = 5, 160, 5, 6e-3
@@ -123,7 +123,7 @@ def figure(results: Results) -> Figure:
     for axes, key, title in zip(
         panels, ("gold", "entropy"), ("Gold score", "Entropy of the adverts, in nats"), strict=True
     ):
-        for paint, (name, arm) in zip(SERIES, ARMS.items(), strict=False):
+        for paint, (name, arm) in zip(SERIES_COLORS, ARMS.items(), strict=False):
             each = np.array([[one[key] for one in seed[name]] for seed in results])
             axes.plot(each.mean(0), color=paint, marker="o", markersize=3, label=arm.name)
             axes.fill_between(range(ROUNDS + 1), each.min(0), each.max(0), color=paint, alpha=0.12, linewidth=0)

@@ -19,8 +19,8 @@ from benchmarks.studies.study import Results, Study, above, said, table
 from benchmarks.studies.task import drawn, log_probabilities, rewards
 from benchmarks.studies.training import train
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.evaluation.reports.charts import INK, SERIES
-from preftune.feedback.person_tasks import PASS, QUIZ, agreement
+from preftune.evaluation.reports.charts import INK, SERIES_COLORS
+from preftune.feedback.person_tasks import MIN_GOLD_AGREEMENT, QUIZ_SIZE, compute_gold_agreement
 from preftune.models.policy import LanguageModel
 
 TEAM, CARELESS = 12, (0, 3, 6, 9)
@@ -56,7 +56,7 @@ def agreed(items: Sequence[TokenizedRecord], guess: float, seed: int) -> float:
     return float(
         np.mean(
             [
-                agreement("pair", said_by(a), said_by(b))
+                compute_gold_agreement("pair", said_by(a), said_by(b))
                 for a, b in zip(items, judged(items, [guess], seed), strict=True)
             ]
         )
@@ -73,7 +73,7 @@ def team(
     people = list(zip(guesses, agreements, strict=True))
     random.shuffle(people)
     everybody = [guess for guess, _ in people]
-    passed = [guess for guess, share in people if share >= PASS]
+    passed = [guess for guess, share in people if share >= MIN_GOLD_AGREEMENT]
 
     def learned(records: Sequence[TokenizedRecord]) -> np.ndarray:
         return rewards(train("reward", start, records, steps=STEPS * len(records) // JUDGEMENTS, lr=LR, seed=seed))
@@ -97,7 +97,7 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
     gaps = np.array([abs(one.scores[0] - one.scores[1]) for one in new])
 
     def test(least: float) -> list[TokenizedRecord]:
-        return [new[at] for at in random.choice(np.flatnonzero(gaps > least), QUIZ, replace=False)]
+        return [new[at] for at in random.choice(np.flatnonzero(gaps > least), QUIZ_SIZE, replace=False)]
 
     teams = []
     for careless in CARELESS:
@@ -109,7 +109,14 @@ def measure(start: LanguageModel, seed: int) -> dict[str, Any]:
             teams.append({"careless": careless, **found, **accuracy})
     passing = {
         kind: [
-            float(np.mean([agreed(test(least), guess, int(random.integers(2**31))) >= PASS for _ in range(TESTED)]))
+            float(
+                np.mean(
+                    [
+                        agreed(test(least), guess, int(random.integers(2**31))) >= MIN_GOLD_AGREEMENT
+                        for _ in range(TESTED)
+                    ]
+                )
+            )
             for guess in GUESSES
         ]
         for kind, least in ITEMS.items()
@@ -193,12 +200,12 @@ def figure(results: Results) -> Figure:
     drawing = Figure(figsize=(9, 3.4), layout="constrained")
     accuracy, passing = drawing.subplots(1, 2, width_ratios=(3, 2))
     wrong = [np.mean(column(results, careless, "wrong")) for careless in CARELESS]
-    for paint, (arm, words) in zip(SERIES, ARMS.items(), strict=False):
+    for paint, (arm, words) in zip(SERIES_COLORS, ARMS.items(), strict=False):
         each = np.array([column(results, careless, arm) for careless in CARELESS])
         accuracy.plot(wrong, each.mean(1), color=paint, marker="o", markersize=4, label=words)
         accuracy.fill_between(wrong, each.min(1), each.max(1), color=paint, alpha=0.12, linewidth=0)
     accuracy.set(xlabel="wrong answers of the whole team to test items")
-    for paint, (kind, words) in zip(SERIES, {"clear": "clear pairs", "any": "any pairs"}.items(), strict=False):
+    for paint, (kind, words) in zip(SERIES_COLORS, {"clear": "clear pairs", "any": "any pairs"}.items(), strict=False):
         passing.plot(
             GUESSES,
             [passes(results, kind, guess) for guess in GUESSES],

@@ -15,7 +15,7 @@ from matplotlib.figure import Figure
 from benchmarks.studies.study import Results, Study, above, said, table
 from benchmarks.studies.task import Floats, advert_of, by_people, drawn, gold, log_probabilities, mean, rewards
 from benchmarks.studies.training import reinforce, train, untrained
-from preftune.evaluation.reports.charts import INK, MUTED, SERIES
+from preftune.evaluation.reports.charts import INK, MUTED, SERIES_COLORS
 from preftune.models.policy import LanguageModel
 
 WIDTH = 8
@@ -123,7 +123,7 @@ def figure(results: Results) -> Figure:
     """Plot the gold score by number of rankings."""
     drawing = Figure(figsize=(7, 3.4), layout="constrained")
     axes = drawing.subplots()
-    for paint, (name, words) in zip(SERIES, ARMS.items(), strict=False):
+    for paint, (name, words) in zip(SERIES_COLORS, ARMS.items(), strict=False):
         each = np.array([column(results, name, at) for at in range(len(RANKINGS))])
         axes.plot(RANKINGS, each.mean(1), color=paint, marker="o", markersize=4, label=words)
         axes.fill_between(RANKINGS, each.min(1), each.max(1), color=paint, alpha=0.12, linewidth=0)

@@ -18,7 +18,7 @@ from benchmarks.studies.training import writer
 from benchmarks.study_page import MET, fill, svg, wrapped
 from preftune.evaluation.reports.charts import STYLE
 from preftune.models.policy import LanguageModel
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 
 Results = Sequence[Mapping[str, Any]]
 """The result of `measure` for each seed."""
@@ -48,13 +48,13 @@ class Study:
             began = time.process_time()
             found = self.measure(start, seed)
             file.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(file, json.dumps({**found, "cpu_seconds": time.process_time() - began}).encode())
+            write_atomically(file, json.dumps({**found, "cpu_seconds": time.process_time() - began}).encode())
         return dict(json.loads(file.read_text()))
 
     def write(self, results: Results, docs: Path) -> Path:
         """Fill the page between its markers, and write the figure."""
         with mpl.rc_context(STYLE):
-            replace_file(docs / f"{self.page}.svg", svg(self.figure(results)).encode())
+            write_atomically(docs / f"{self.page}.svg", svg(self.figure(results)).encode())
         parts = "\n".join(
             wrapped(f"- {words}: {MET[met]}").replace("\n", "\n  ") for words, met in self.criterion(results).items()
         )

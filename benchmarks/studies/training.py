@@ -18,12 +18,12 @@ from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.methods import METHODS
 from preftune.methods.advantages import RolloutTensors
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.models.values import response_values
+from preftune.models.values import compute_response_values
 from preftune.runs.distributed import Processes
-from preftune.training.learner import Learner, Schedule
-from preftune.training.online.learner import ActorCritic, OnlineLearner, Pretraining
-from preftune.training.online.monitor import of_rollout
-from preftune.training.online.rollout import padded, token_mask, with_token_values
+from preftune.training.learner import Learner, LearningRateSchedule
+from preftune.training.online.learner import ActorCritic, OnlineLearner, PretrainingMix
+from preftune.training.online.monitor import compute_rollout_metrics
+from preftune.training.online.rollout import build_token_mask, pad_token_values, with_token_values
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference
 from recipes import arithmetic
@@ -68,7 +68,7 @@ def train(
     torch.manual_seed(seed)
     hf = copy.deepcopy(start.hf)
     learner = Learner(loss, options, RewardModel(hf) if loss.model == "reward" else LanguageModel(hf), WORLD, BUDGET)
-    _prepare(learner, Schedule(lr, steps))
+    _prepare(learner, LearningRateSchedule(lr, steps))
     kept = [
         one
         for one in (loss.select_responses(record, options) for record in records)
@@ -78,7 +78,7 @@ def train(
         learner.reference = LiveReference(start)  # for losses that use responses outside the records
         kept = [
             replace(one, reference_logprobs=logps)
-            for one, logps in zip(kept, response_values(start, kept, BUDGET), strict=True)
+            for one, logps in zip(kept, compute_response_values(start, kept, BUDGET), strict=True)
         ]
     random = np.random.default_rng(seed)
     order = itertools.chain.from_iterable(random.permutation(len(kept)) for _ in itertools.count())
@@ -87,7 +87,7 @@ def train(
     return learner.model.eval()
 
 
-def _prepare(learner: Learner, schedule: Schedule) -> None:
+def _prepare(learner: Learner, schedule: LearningRateSchedule) -> None:
     learner.optimizer = make_optimizer(
         learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8, lr_scale=learner.lr_scale
     )
@@ -105,7 +105,7 @@ def reinforce(
     each: int = 4,
     seed: int = 0,
     critic_lr: float = 5e-3,
-    pretraining: Pretraining | None = None,
+    pretraining: PretrainingMix | None = None,
     look: Callable[[int, Floats], None] = lambda step, policy: None,
     **settings: Any,
 ) -> tuple[LanguageModel, list[dict[str, float]]]:
@@ -133,7 +133,7 @@ def reinforce(
         pretraining=pretraining,
         coefficients={"kl": options.kl, "value": 1.0},
     )
-    _prepare(learner, Schedule(lr, steps, shape="constant"))
+    _prepare(learner, LearningRateSchedule(lr, steps, shape="constant"))
     reference, random, shown = LiveReference(start), np.random.default_rng(seed), []
 
     def of_tokens(batch: Any) -> dict[str, Any]:
@@ -147,18 +147,18 @@ def reinforce(
         look(step, now)
         records = drawn(now, prompts, each, random, scores)
         records = learner.measured(records, [range(prompts)], of_tokens, temperature=1.0)
-        mask = token_mask(records)
+        mask = build_token_mask(records)
         rollout = RolloutTensors(
             scores=torch.tensor(np.stack([one.scores for one in records])),
             weights=torch.ones(prompts, each),
             mask=mask,
             dense_rewards=torch.zeros(mask.shape, dtype=torch.double),
             segment_ends=torch.zeros_like(mask),
-            old_logprobs=padded(records, "old_logprobs"),
-            reference_logprobs=padded(records, "reference_logprobs"),
-            values=None if critic is None else padded(records, "values"),
+            old_logprobs=pad_token_values(records, "old_logprobs"),
+            reference_logprobs=pad_token_values(records, "reference_logprobs"),
+            values=None if critic is None else pad_token_values(records, "values"),
         )
         advantages, returns = gradient.advantages(rollout, options, options.kl)
-        shown.append(of_rollout(records, rollout, returns, compare_sampler=False))
+        shown.append(compute_rollout_metrics(records, rollout, returns, compare_sampler=False))
         learner.step(with_token_values(records, advantages=advantages, returns=returns), step)
     return policy.eval(), shown

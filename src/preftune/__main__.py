@@ -4,13 +4,13 @@ import sys
 
 from preftune.cli.preload import preload_allocator, set_up_pytorch
 from preftune.errors import EXIT_SIGINT
-from preftune.runs.signals import let_interrupts_in
+from preftune.runs.signals import unblock_sigint
 
 
 def main() -> None:
     """Run the command line. Preloading may restart the process, so it happens before the commands are imported."""
     try:
-        let_interrupts_in()
+        unblock_sigint()
         set_up_pytorch()
         preload_allocator()
         from preftune.cli.main import run

@@ -46,7 +46,7 @@ class UserErrors(UserError):
         return "\n".join(map(str, self.errors))
 
 
-def out_of_memory(error: BaseException) -> bool:
+def is_out_of_memory(error: BaseException) -> bool:
     """Return whether `error` is a CPU or GPU out-of-memory (OOM) error. PyTorch raises RuntimeError for both."""
     message = str(error).lower()
     if isinstance(error, MemoryError):
@@ -54,7 +54,7 @@ def out_of_memory(error: BaseException) -> bool:
     return isinstance(error, RuntimeError) and ("allocate memory" in message or "out of memory" in message)
 
 
-_FIXES = {
+_FIXES_BY_ERRNO = {
     errno.ENOSPC: "Free some disk space and run the same command again.",
     errno.EDQUOT: "Free some of your quota and run the same command again.",
     errno.EFBIG: "Raise the file size limit (ulimit -f) and run the same command again.",
@@ -65,13 +65,13 @@ _DISK_ERRORS = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT, errno.EROFS)
 """Errors of a full or read-only disk. They are the user's to fix even if they name no file."""
 
 
-def user_error(error: BaseException) -> UserError | None:
+def as_user_error(error: BaseException) -> UserError | None:
     """Convert a memory, disk or file error that the user can fix to a UserError. Return None for any other error."""
     if isinstance(error, OSError) and (error.filename is not None or error.errno in _DISK_ERRORS):
         return UserError(
-            error.strerror or str(error), where=str(error.filename or ""), fix=_FIXES.get(error.errno or 0, "")
+            error.strerror or str(error), where=str(error.filename or ""), fix=_FIXES_BY_ERRNO.get(error.errno or 0, "")
         )
-    if out_of_memory(error):
+    if is_out_of_memory(error):
         fix = (
             "Lower tokens_per_microbatch and max_length (when sampling: the KV "
             "cache, cache_gb), or take a smaller model."

@@ -21,7 +21,7 @@ from typing import Any, Self
 LANGUAGES = {"en": "English", "zh": "中文"}
 CATALOGUES = Path(__file__).parent / "languages"
 
-_chosen: ContextVar[str | None] = ContextVar("language", default=None)
+_current_language: ContextVar[str | None] = ContextVar("language", default=None)
 
 
 class Message(str):
@@ -31,7 +31,7 @@ class Message(str):
     fields: Mapping[str, Any]
 
     def __new__(cls, forms: tuple[str, ...], fields: Mapping[str, Any]) -> Self:
-        catalogue = _catalogue(language())
+        catalogue = _load_catalogue(current_language())
         if len(forms) > 1:
             template = catalogue.ngettext(forms[0], forms[1], fields["n"])
         else:
@@ -69,12 +69,12 @@ def t(text: str, /, *values: Any, **fields: Any) -> str:
     """
     if isinstance(text, Message):
         return Message(text.forms, text.fields)
-    return Message((text,), _filled(text, values) | fields)
+    return Message((text,), _bind_placeholders(text, values) | fields)
 
 
 def plural(one: str, several: str, /, *values: Any, **fields: Any) -> str:
     """Translate a message with a singular and a plural form. The field `n` selects the form."""
-    return Message((one, several), _filled(several, values) | fields)
+    return Message((one, several), _bind_placeholders(several, values) | fields)
 
 
 def listed(parts: Iterable[str], between: str = ", ") -> str:
@@ -90,53 +90,56 @@ def listed(parts: Iterable[str], between: str = ", ") -> str:
     return text
 
 
-def to_json(text: str) -> Any:
+def message_to_json(text: str) -> Any:
     """Serialize a text for JSON. A message with fields keeps its template, so it can be translated later."""
     if isinstance(text, Message) and text.fields:
-        return _whole(text)
+        return _serialize_message(text)
     return str(text)
 
 
-def from_json(stored: Any) -> str:
+def message_from_json(stored: Any) -> str:
     """Restore a text stored by `message_to_json`, in the current language."""
     if not isinstance(stored, Mapping):
         return t(stored)
     return Message(
         tuple(stored["forms"]),
-        {name: from_json(value) if isinstance(value, Mapping) else value for name, value in stored["fields"].items()},
+        {
+            name: message_from_json(value) if isinstance(value, Mapping) else value
+            for name, value in stored["fields"].items()
+        },
     )
 
 
-def _whole(text: Message) -> dict[str, Any]:
+def _serialize_message(text: Message) -> dict[str, Any]:
     return {
         "text": str(text),
         "forms": text.forms,
-        "fields": {name: _as_field(value) for name, value in text.fields.items()},
+        "fields": {name: _serialize_field(value) for name, value in text.fields.items()},
     }
 
 
-def _as_field(value: Any) -> Any:
+def _serialize_field(value: Any) -> Any:
     """Serialize a field. A message is marked as one even without fields, because other strings are not translated."""
     if isinstance(value, Message):
-        return _whole(value)
+        return _serialize_message(value)
     if isinstance(value, Real):  # includes NumPy scalars
         return int(value) if isinstance(value, Integral) else float(value)
     return str(value)
 
 
-def _filled(text: str, values: tuple[Any, ...]) -> dict[str, Any]:
+def _bind_placeholders(text: str, values: tuple[Any, ...]) -> dict[str, Any]:
     if not values:
         return {}
-    return dict(zip(_places(text), values, strict=True))
+    return dict(zip(_placeholder_names(text), values, strict=True))
 
 
 @cache
-def _places(text: str) -> tuple[str, ...]:
+def _placeholder_names(text: str) -> tuple[str, ...]:
     return tuple(dict.fromkeys(name for _, name, _, _ in Formatter().parse(text) if name))
 
 
 @cache
-def _catalogue(code: str) -> NullTranslations:
+def _load_catalogue(code: str) -> NullTranslations:
     if code == "en":
         return NullTranslations()
     import polib  # reads .po files directly, so there is no compile step
@@ -144,28 +147,28 @@ def _catalogue(code: str) -> NullTranslations:
     return GNUTranslations(BytesIO(polib.pofile(str(CATALOGUES / f"{code}.po")).to_binary()))
 
 
-def language() -> str:
+def current_language() -> str:
     """Return the current language code: English outside `use_language`."""
-    return _chosen.get() or "en"
+    return _current_language.get() or "en"
 
 
 @contextmanager
-def speaking(code: str | None = None) -> Iterator[None]:
+def use_language(code: str | None = None) -> Iterator[None]:
     """Set the language of `t` within the block. None keeps the enclosing block's language, or uses the terminal's."""
-    token = _chosen.set(code or _chosen.get() or of_environment())
+    token = _current_language.set(code or _current_language.get() or detect_terminal_language())
     try:
         yield
     finally:
-        _chosen.reset(token)
+        _current_language.reset(token)
 
 
-def of_environment() -> str:
+def detect_terminal_language() -> str:
     """Return the terminal's language from LC_ALL, LC_MESSAGES or LANG, or English if it is not supported."""
     locale = next(filter(None, map(os.environ.get, ("LC_ALL", "LC_MESSAGES", "LANG"))), "")
     return next((code for code in LANGUAGES if locale.lower().startswith(code)), "en")
 
 
-def spoken(text: str) -> str:
+def translate_for_terminal(text: str) -> str:
     """Translate a message into the terminal's language."""
-    with speaking(of_environment()):
+    with use_language(detect_terminal_language()):
         return t(text)

@@ -20,7 +20,7 @@ Clusters = Sequence[Any] | NDArray[Any] | None
 
 BOOTSTRAP_CELLS = 4_000_000  # numbers in memory at once while resampling: 32 MB
 
-STAKES = np.linspace(-0.995, 0.995, 200)
+BET_FRACTIONS = np.linspace(-0.995, 0.995, 200)
 """The fractions of wealth that `betting_e_value` bets on the first model. Negative fractions bet on the second."""
 
 
@@ -40,12 +40,12 @@ class Estimate:
     method: str
 
 
-def as_json(value: Any) -> Any:
+def replace_non_finite(value: Any) -> Any:
     """Return nested metrics as JSON data, with null for NaN and infinity."""
     if isinstance(value, dict):
-        return {name: as_json(inner) for name, inner in value.items()}
+        return {name: replace_non_finite(inner) for name, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [as_json(inner) for inner in value]
+        return [replace_non_finite(inner) for inner in value]
     if isinstance(value, float) and not np.isfinite(value):
         return None
     return value
@@ -56,7 +56,7 @@ def proportion_ci(successes: float, n: int, level: float = 0.95) -> Estimate:
 
     Ties count as half a success, and `n` = 0 gives NaN. Raises ValueError unless 0 <= successes <= n and 0 < level < 1.
     """
-    _check(level)
+    _check_level(level)
     if not 0 <= successes <= n:
         raise ValueError(f"successes must lie in [0, n]: {successes} of {n}")
     if n == 0:
@@ -78,7 +78,7 @@ def clustered_mean_ci(
 
     Raises ValueError for values that are not finite, lists of different lengths, a level outside (0, 1) or no rounds.
     """
-    x = _finite(values, "values")
+    x = _as_finite_vector(values, "values")
     index, count = _cluster_index(x.size, clusters, level, rounds)
     if x.size == 0:
         return Estimate(np.nan, np.nan, np.nan, 0, 0, level, "no values")
@@ -141,20 +141,20 @@ def paired_difference_ci(
     seed: int = 0,
 ) -> Estimate:
     """Return the mean of `after - before` for paired values, with the interval of `clustered_mean_ci`."""
-    a, b = _finite(after, "after"), _finite(before, "before")
+    a, b = _as_finite_vector(after, "after"), _as_finite_vector(before, "before")
     if a.shape != b.shape:
         raise ValueError(f"pairs need equally many values: {a.size} after, {b.size} before")
     return clustered_mean_ci(a - b, clusters, level, rounds, seed)
 
 
-def correctness(margins: ArrayLike) -> Floats:
+def pair_correctness(margins: ArrayLike) -> Floats:
     """Return 1 where a margin (chosen minus rejected) is positive, 0 where it is negative, and 0.5 for a tie."""
-    return 0.5 + 0.5 * np.sign(_finite(margins, "margins"))
+    return 0.5 + 0.5 * np.sign(_as_finite_vector(margins, "margins"))
 
 
-def accuracy(margins: ArrayLike) -> float:
+def pair_accuracy(margins: ArrayLike) -> float:
     """Return the fraction of pairs with a positive margin, counting a tie as 0.5, or NaN without pairs."""
-    right = correctness(margins)
+    right = pair_correctness(margins)
     return float(right.mean()) if right.size else float("nan")
 
 
@@ -162,7 +162,7 @@ def accuracy_ci(
     margins: ArrayLike, clusters: Clusters = None, level: float = 0.95, rounds: int = 2000, seed: int = 0
 ) -> Estimate:
     """Return the accuracy with Wilson's interval for independent pairs, or that of `share_ci` with `clusters`."""
-    right = correctness(margins)
+    right = pair_correctness(margins)
     if clusters is None:
         return proportion_ci(float(right.sum()), right.size, level)
     return share_ci(right, clusters, level, rounds, seed)
@@ -184,7 +184,7 @@ def share_ci(
     return Estimate(estimate.value, wilson.low, wilson.high, estimate.n, estimate.clusters, level, method)
 
 
-def holm(chances: Floats) -> Floats:
+def holm_correction(chances: Floats) -> Floats:
     """Return Holm-corrected p-values (Holm, 1979). The `statsmodels` version runs garbage collection on every call."""
     order = np.argsort(chances)
     corrected = np.empty(len(chances))
@@ -192,24 +192,24 @@ def holm(chances: Floats) -> Floats:
     return corrected
 
 
-def evidence(outcomes: ArrayLike, times: ArrayLike = 1, mean: float = 0.5) -> Floats:
+def betting_e_value(outcomes: ArrayLike, times: ArrayLike = 1, mean: float = 0.5) -> Floats:
     """Return the e-value against `mean` of [..., N] outcomes in [0, 1], each observed `times` times.
 
     This is the wealth of a gambler who starts with 1 and bets on every outcome at fair odds (arXiv:2010.09686),
     averaged over many fixed stakes. The test is anytime-valid: if the mean is true, the wealth ever reaches 1 / alpha
     with probability at most alpha, under any stopping rule.
     """
-    stakes = np.where(STAKES > 0, STAKES / mean, STAKES / (1 - mean))
+    stakes = np.where(BET_FRACTIONS > 0, BET_FRACTIONS / mean, BET_FRACTIONS / (1 - mean))
     deviations = np.asarray(outcomes, dtype=np.float64) - mean
     logs = (np.asarray(times)[..., None] * np.log1p(stakes * deviations[..., None])).sum(-2)
     wealth = np.exp(np.minimum(logs, 700))  # stays finite
-    averaged: Floats = np.average(wealth, axis=-1, weights=1 - STAKES**2)
+    averaged: Floats = np.average(wealth, axis=-1, weights=1 - BET_FRACTIONS**2)
     return averaged
 
 
-def confidence(margins: ArrayLike) -> Floats:
+def preference_confidence(margins: ArrayLike) -> Floats:
     """Return the Bradley-Terry probability of the higher-scored response: sigmoid(|margin|), from 0.5 to 1."""
-    return expit(np.abs(_finite(margins, "margins")))
+    return expit(np.abs(_as_finite_vector(margins, "margins")))
 
 
 def expected_calibration_error(confidences: ArrayLike, correct: ArrayLike, bins: int = 10, least: float = 0.5) -> float:
@@ -219,7 +219,7 @@ def expected_calibration_error(confidences: ArrayLike, correct: ArrayLike, bins:
     `preference_confidence`); `correct` is 1, 0, or 0.5 for a tie. A confidence on the edge of two bins belongs to the
     upper one. Raises ValueError for a confidence below `least` or above 1.
     """
-    p, right = _finite(confidences, "confidences"), _finite(correct, "correct")
+    p, right = _as_finite_vector(confidences, "confidences"), _as_finite_vector(correct, "correct")
     if p.shape != right.shape:
         raise ValueError(f"one correctness per confidence: {p.size} confidences, {right.size} correctnesses")
     if p.size == 0:
@@ -256,7 +256,7 @@ def _resampled_means(sums: Floats, sizes: Floats, rounds: int, rng: np.random.Ge
 
 def _cluster_index(size: int, clusters: Clusters, level: float, rounds: int) -> tuple[NDArray[np.int64], int]:
     """Return [size] the cluster index of each value, and the number of clusters."""
-    _check(level)
+    _check_level(level)
     if rounds < 1:
         raise ValueError(f"rounds must be at least 1: {rounds}")
     names = np.arange(size) if clusters is None else np.asarray(clusters)
@@ -266,7 +266,7 @@ def _cluster_index(size: int, clusters: Clusters, level: float, rounds: int) -> 
     return index, unique.size
 
 
-def _finite(values: ArrayLike, name: str) -> Floats:
+def _as_finite_vector(values: ArrayLike, name: str) -> Floats:
     flat = np.asarray(values, dtype=np.float64)
     if flat.ndim != 1:
         raise ValueError(f"{name} must have one dimension, not the shape {flat.shape}")
@@ -277,6 +277,6 @@ def _finite(values: ArrayLike, name: str) -> Floats:
     return flat
 
 
-def _check(level: float) -> None:
+def _check_level(level: float) -> None:
     if not 0 < level < 1:
         raise ValueError(f"level must lie between 0 and 1: {level}")

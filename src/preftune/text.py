@@ -15,7 +15,7 @@ from typing import IO
 from preftune.errors import UserError
 from preftune.language import t
 
-_MARKS = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
+_ENCODING_BY_BOM = {codecs.BOM_UTF8: "utf-8-sig", codecs.BOM_UTF16_LE: "utf-16", codecs.BOM_UTF16_BE: "utf-16"}
 ENCODINGS = {
     "utf-8": "Unicode (UTF-8)",
     "cp1252": "Western European",
@@ -27,10 +27,10 @@ ENCODINGS = {
     "shift_jis": "Japanese",
 }
 """The supported encodings of text files. Excel saves CSV files in the encoding of the system's locale."""
-_LATIN = ("cp1252", "cp1250")
-_ASIAN = ("gb18030", "euc_kr", "big5", "shift_jis")
-_CHUNK = 1 << 16
-_LINES = 1000
+_LATIN_ENCODINGS = ("cp1252", "cp1250")
+_ASIAN_ENCODINGS = ("gb18030", "euc_kr", "big5", "shift_jis")
+_CHUNK_BYTES = 1 << 16
+_MAX_SAMPLE_LINES = 1000
 """Number of non-ASCII lines used to guess an encoding."""
 _IDEOGRAPH = r"\u3040-\u30ff\u3400-\u9fff\uf900-\ufaff\U00020000-\U000323af"
 _SYLLABLES = r"\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff"
@@ -58,7 +58,7 @@ FUNCTION_WORDS = frozenset(
 """Stop words, which carry no content by themselves."""
 
 
-def length(text: str) -> int:
+def count_words(text: str) -> int:
     """Count the words of a text. One Chinese or Japanese character counts as a word, and so do four Thai letters.
 
     >>> [length(text) for text in ("It is well-known.", "今天天气很好。", "我用 Python 3.12", "ประเทศไทย")]
@@ -69,7 +69,7 @@ def length(text: str) -> int:
     return len(text.split())
 
 
-def any_of(phrases: Iterable[str]) -> re.Pattern[str]:
+def compile_phrase_pattern(phrases: Iterable[str]) -> re.Pattern[str]:
     """Compile a case-insensitive pattern for these phrases. Only ASCII phrases must match whole words (not Chinese).
 
     >>> any_of(["upon", "敬请"]).findall("Upon request, coupons. 敬请知悉")
@@ -90,14 +90,14 @@ def is_chinese(text: str) -> bool:
     return 4 * sum("\u3400" <= letter <= "\u9fff" for letter in letters) > len(letters)
 
 
-def whole_letters(text: str) -> str:
+def strip_partial_character(text: str) -> str:
     """Strip a trailing incomplete character from sampled text: Chinese characters and emoji can span several tokens."""
     return text.rstrip("\N{REPLACEMENT CHARACTER}")
 
 
-def encoding_of(start: bytes) -> str:
+def detect_unicode_encoding(start: bytes) -> str:
     """Detect UTF-8 or UTF-16 from the first bytes: by a byte order mark, or by every other byte being zero."""
-    for mark, name in _MARKS.items():
+    for mark, name in _ENCODING_BY_BOM.items():
         if start.startswith(mark):
             return name
     if start[1:4:2] == b"\0\0":
@@ -107,42 +107,42 @@ def encoding_of(start: bytes) -> str:
     return "utf-8"
 
 
-def written_in(file: IO[bytes]) -> str:
+def detect_file_encoding(file: IO[bytes]) -> str:
     """Detect a file's encoding: UTF-16 by its first bytes, UTF-8 if it decodes, otherwise a guess from `ENCODINGS`."""
-    marked = encoding_of(file.read(4))
+    marked = detect_unicode_encoding(file.read(4))
     if marked != "utf-8":
         return marked
     file.seek(0)
     decoder = codecs.getincrementaldecoder("utf-8")()
     try:
-        while chunk := file.read(_CHUNK):
+        while chunk := file.read(_CHUNK_BYTES):
             decoder.decode(chunk)
         decoder.decode(b"", final=True)
     except UnicodeDecodeError:
         file.seek(0)
-        return likely_encoding(b"".join(islice((line for line in file if not line.isascii()), _LINES)))
+        return guess_encoding(b"".join(islice((line for line in file if not line.isascii()), _MAX_SAMPLE_LINES)))
     return "utf-8"
 
 
-def likely_encoding(content: bytes) -> str:
+def guess_encoding(content: bytes) -> str:
     """Guess which of `ENCODINGS` a text that is not valid UTF-8 uses. A few broken characters still count as UTF-8."""
     from charset_normalizer import from_bytes
 
     text = content.decode("utf-8", errors="replace")
     if 2 * text.count("\ufffd") < sum(character > "\x7f" for character in text):
         return "utf-8"
-    sample = b"\n".join([line for line in content.splitlines() if not line.isascii()][:_LINES])
+    sample = b"\n".join([line for line in content.splitlines() if not line.isascii()][:_MAX_SAMPLE_LINES])
     runs = re.findall(rb"[\x80-\xff]+", sample)
     is_latin = 2 * sum(len(run) == 1 for run in runs) > len(runs)  # Latin words have only isolated non-ASCII letters
     # Control bytes occur in no text, and 0xff is not a letter.
     if re.search(rb"[\0-\x08\x0e-\x1f]", sample) or (is_latin and b"\xff" in sample):
         return "utf-8"
-    candidates: tuple[str, ...] = ("cp1251", *_ASIAN)
-    if is_latin and not any(_has_long_words(sample, name) for name in _ASIAN):
+    candidates: tuple[str, ...] = ("cp1251", *_ASIAN_ENCODINGS)
+    if is_latin and not any(_has_long_words(sample, name) for name in _ASIAN_ENCODINGS):
         # The Western European code page has no letters in this range.
         if re.search(rb"[a-z\xc0-\xff][\xa1-\xb6\xb8-\xbf][a-z\xc0-\xff]", sample):
             return "cp1250"
-        candidates = _LATIN
+        candidates = _LATIN_ENCODINGS
     matches = from_bytes(sample, cp_isolation=[*candidates])
     best_matches = [
         match for match in matches if (match.chaos, match.coherence) == (matches[0].chaos, matches[0].coherence)
@@ -168,7 +168,7 @@ def read_text(path: Path) -> str:
         raw = path.read_bytes()  # once: it may be a pipe
     except OSError as error:
         raise UserError(t("cannot be read: {error}", error.strerror), where=str(path)) from None
-    encoding = encoding_of(raw[:4])
+    encoding = detect_unicode_encoding(raw[:4])
     try:
         text = raw.decode(encoding)
     except UnicodeDecodeError as error:

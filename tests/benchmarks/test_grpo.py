@@ -12,7 +12,7 @@ from benchmarks import grpo
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
-from preftune.sampling.engine import Engine
+from preftune.sampling.engine import LocalEngine
 from tests import tiny
 
 PROMPTS = ("What is it?", "Who was there, and why?", "Say so.", "And then what happened to them all?")
@@ -48,14 +48,14 @@ def test_both_sides_read_the_same_prompts(options):
 
 def test_each_round_draws_its_own_responses(options, monkeypatch):
     """A round that found the run of the one before would only read what that had drawn."""
-    drawn, whole = [0], Engine.generate
+    drawn, whole = [0], LocalEngine.generate
 
     def spied(self, *args, **kwargs):
         for sample in whole(self, *args, **kwargs):
             drawn[-1] += 1
             yield sample
 
-    monkeypatch.setattr(Engine, "generate", spied)
+    monkeypatch.setattr(LocalEngine, "generate", spied)
     first = grpo.ours(options)
     drawn.append(0)
     second = grpo.ours(options)

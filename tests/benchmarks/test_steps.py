@@ -82,12 +82,12 @@ def test_the_study_chooses_as_the_command_does(seed: int) -> None:
     every = np.arange(process.LARGEST)[None]
     scores, answers = (
         np.array([one.score for one in record.responses]),
-        process.equal_answers([one.text for one in record.responses]),
+        process.cluster_equal_answers([one.text for one in record.responses]),
     )
     kept = lambda selected: selected.examples[0].responses[0].meta["number"]
-    assert process.best(scores, every)[0] == kept(selection.choose([record], selection.best))
-    assert process.vote(answers, np.ones(len(answers)), every)[0] == kept(selection.vote([record]))
-    assert process.vote(answers, scores, every)[0] == kept(selection.vote([record], weighted=True))
+    assert process.best(scores, every)[0] == kept(selection.select_responses([record], selection.choose_best))
+    assert process.vote(answers, np.ones(len(answers)), every)[0] == kept(selection.select_by_majority_vote([record]))
+    assert process.vote(answers, scores, every)[0] == kept(selection.select_by_majority_vote([record], weighted=True))
 
 
 def test_choosing_from_a_subset_by_hand() -> None:

@@ -25,7 +25,7 @@ from benchmarks.study_page import fill
 from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.models.values import response_values
+from preftune.models.values import compute_response_values
 from recipes import critiques
 from tests import tiny
 
@@ -44,14 +44,14 @@ def model() -> Iterator[LanguageModel]:
 def test_listed_probabilities_and_rewards_are_those_of_preftune(model: LanguageModel) -> None:
     records = [task.record(SOME, np.zeros(len(SOME)))]
     policy = task.log_probabilities(model)
-    (expected,) = response_values(model, records)
+    (expected,) = compute_response_values(model, records)
     assert np.exp(policy).sum() == pytest.approx(1)
     special = (
         policy[SOME] - expected
     )  # the list leaves out texts with special tokens, so all adverts get more by the same factor
     assert special.min() > 0 and np.ptp(special) < 1e-5
     judge = RewardModel(model.hf)
-    assert task.rewards(judge)[SOME] == pytest.approx(response_values(judge, records)[0], abs=1e-5)
+    assert task.rewards(judge)[SOME] == pytest.approx(compute_response_values(judge, records)[0], abs=1e-5)
 
 
 def test_the_tilted_policy_is_the_best_one(model: LanguageModel) -> None:
@@ -176,7 +176,7 @@ def test_what_was_lost_and_invented_fills_the_page(tmp_path: Path, monkeypatch: 
     one_each = {one.meta["part"]: one for one in formats.read("sample:ability").examples}
     formats.write(list(one_each.values()), tmp_path / "few.jsonl")
     formats.write(formats.read("sample:support").examples[:10], tmp_path / "pairs.jsonl")
-    monkeypatch.setattr("preftune.evaluation.ability_questions.QUESTIONS", tmp_path / "few.jsonl")
+    monkeypatch.setattr("preftune.evaluation.ability_questions.QUESTIONS_DATASET", tmp_path / "few.jsonl")
     monkeypatch.setenv("PREFTUNE_CACHE", str(tmp_path / "cache"))
     model = tiny.save(tmp_path / "model", scale=1.0, max_position_embeddings=2048)
     small = {"START": str(model), "DATA": str(tmp_path / "pairs.jsonl"), "ASKED": 2}
@@ -189,7 +189,9 @@ def test_what_was_lost_and_invented_fills_the_page(tmp_path: Path, monkeypatch: 
         {**side_effects.JUDGING, "max_steps": 1, "max_length": 2048, "tokens_per_microbatch": 2048},
     )
     found = side_effects.Study(tmp_path / "study").seed(1)
-    assert found["hard"]["ability"]["after"].keys() == side_effects.PARTS.keys() and found["judge"]["after"][3] == 3
+    assert (
+        found["hard"]["ability"]["after"].keys() == side_effects.PART_TITLES.keys() and found["judge"]["after"][3] == 3
+    )
     (tmp_path / "honest-and-able.md").write_text("<!-- study -->\n<!-- /study -->\n")
     text = side_effects.write([found, found], tmp_path).read_text()
     assert "met" in text and "{" not in text and len(text.splitlines()) > 12
@@ -272,7 +274,11 @@ def results(student: float) -> list[dict[str, object]]:
             weak, ceiling = (0.6, 0.9) if width != weak_to_strong.WIDTHS[-1] else (0.9, 0.91)
             values = columns(weak, student, ceiling, items=1000).T.tolist()
             arms.append(
-                {"width": width, "confidence": confidence, **dict(zip(weak_to_strong.MODELS, values, strict=True))}
+                {
+                    "width": width,
+                    "confidence": confidence,
+                    **dict(zip(weak_to_strong.MODEL_TITLES, values, strict=True)),
+                }
             )
     return [{"seed": seed, "arms": arms, "cpu_seconds": 60.0} for seed in weak_to_strong.SEEDS]
 

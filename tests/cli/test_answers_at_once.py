@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from preftune.cli.main import run
-from preftune.config.missing import must_exist
+from preftune.config.missing import check_paths_exist
 
 MISTAKES = {
     "chat runs/gone/final": "runs/gone/final: no such model",
@@ -50,4 +50,4 @@ def test_pytorch_is_not_loaded_for_it(folder: Path) -> None:
 
 
 def test_a_model_behind_an_api_may_be_called_like_a_file() -> None:
-    must_exist(model=["http://127.0.0.1:8080/v1#qwen.gguf"])
+    check_paths_exist(model=["http://127.0.0.1:8080/v1#qwen.gguf"])

@@ -11,12 +11,12 @@ import torch
 from preftune.cli import conversation as chat
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
-from preftune.models.load import load_tokenizer, locate
+from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.policy import LanguageModel
 from preftune.sampling import talk
-from preftune.sampling.sampling import Sampling
-from preftune.sampling.talk import TalkAnswer, answer
-from preftune.text import whole_letters
+from preftune.sampling.sampling import SamplingParams
+from preftune.sampling.talk import ChatReply, stream_reply
+from preftune.text import strip_partial_character
 from tests import tiny
 from tests.models.test_families import generate, save
 
@@ -31,11 +31,11 @@ def test_each_line_is_answered_and_an_empty_line_forgets(
     def fake(model, tokenizer, turns, sampling, seed, write):
         seen.append([m.content for m in turns])
         write(f"reply {len(seen)}")
-        return TalkAnswer(f"reply {len(seen)}", cut=False, prompt_tokens=1, tokens=1)
+        return ChatReply(f"reply {len(seen)}", cut=False, prompt_tokens=1, tokens=1)
 
-    monkeypatch.setattr(chat, "answer", fake)
+    monkeypatch.setattr(chat, "stream_reply", fake)
     monkeypatch.setattr("sys.stdin", io.StringIO("one\ntwo\n\nthree\n"))
-    assert chat.chat([str(tiny.save(tmp_path / "m"))], Sampling()) == 0
+    assert chat.chat([str(tiny.save(tmp_path / "m"))], SamplingParams()) == 0
     assert seen == [["one"], ["one", "reply 1", "two"], ["three"]]
     assert [line for line in capsys.readouterr().out.splitlines() if line.startswith("reply")] == [
         "reply 1",
@@ -43,7 +43,7 @@ def test_each_line_is_answered_and_an_empty_line_forgets(
         "reply 3",
     ]
     monkeypatch.setattr("sys.stdin", io.StringIO("one\n\ntwo\n"))
-    assert chat.chat([str(tmp_path / "m")], Sampling(), system="Be kind.") == 0
+    assert chat.chat([str(tmp_path / "m")], SamplingParams(), system="Be kind.") == 0
     assert seen[3:] == [["Be kind.", "one"], ["Be kind.", "two"]], "each conversation begins with the system turn"
 
 
@@ -53,17 +53,17 @@ def test_with_facts_it_says_what_they_say_and_names_the_document(
     def fake(model, tokenizer, turns, sampling, seed, write):
         write("Yes")
         assert "30 days" in turns[0].content
-        return TalkAnswer(
+        return ChatReply(
             "Yes, within 30 days." if "boots" in turns[-1].content else "Of course!",
             cut=False,
             prompt_tokens=1,
             tokens=1,
         )
 
-    monkeypatch.setattr(chat, "answer", fake)
+    monkeypatch.setattr(chat, "stream_reply", fake)
     monkeypatch.setattr("sys.stdin", io.StringIO("Can I return boots?\nDo you sell red tents?\n"))
     (tmp_path / "shop.md").write_text("You can return boots within 30 days.")
-    assert chat.chat([str(tiny.save(tmp_path / "m"))], Sampling(), facts=str(tmp_path / "shop.md")) == 0
+    assert chat.chat([str(tiny.save(tmp_path / "m"))], SamplingParams(), facts=str(tmp_path / "shop.md")) == 0
     said = capsys.readouterr()
     assert said.out.splitlines()[-2:] == ["Yes, within 30 days.", "I don't know that. I'll ask a colleague."]
     assert "It has read: shop.md" in said.err
@@ -78,11 +78,11 @@ def test_several_models_answer_side_by_side_and_each_remembers_its_own_answers(
     def fake(model, tokenizer, turns, sampling, seed, write):
         seen.append([m.content for m in turns])
         write(said := f"answer {len(seen)}")
-        return TalkAnswer(said, cut=False, prompt_tokens=1, tokens=1)
+        return ChatReply(said, cut=False, prompt_tokens=1, tokens=1)
 
-    monkeypatch.setattr(chat, "answer", fake)
+    monkeypatch.setattr(chat, "stream_reply", fake)
     monkeypatch.setattr("sys.stdin", io.StringIO("one\ntwo\n"))
-    assert chat.chat(models, Sampling()) == 0
+    assert chat.chat(models, SamplingParams()) == 0
     assert seen == [["one"], ["one"], ["one", "answer 1", "two"], ["one", "answer 2", "two"]]
     lines = [line.split() for line in capsys.readouterr().out.splitlines() if line.strip()]
     assert lines == [["old", "new"], ["answer", "1", "answer", "2"], ["old", "new"], ["answer", "3", "answer", "4"]]
@@ -95,7 +95,8 @@ def test_what_is_shown_piece_by_piece_is_the_answer(temperature: float) -> None:
     pieces: list[str] = []
     turns = (Message("user", "Say it."),)
     answers = [
-        answer(model, tokenizer, turns, Sampling(24, temperature), seed, pieces.append).text for seed in range(5)
+        stream_reply(model, tokenizer, turns, SamplingParams(24, temperature), seed, pieces.append).text
+        for seed in range(5)
     ]
     assert "".join(pieces) == "".join(answers) and len(pieces) > 20
     assert all(
@@ -107,9 +108,9 @@ def test_what_is_shown_piece_by_piece_is_the_answer(temperature: float) -> None:
 def test_a_model_that_cannot_read_packed_rows_answers_as_transformers_does(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    plain, tokenizer = save(kind, tmp_path / "m"), load_tokenizer(locate(str(tmp_path / "m")))
+    plain, tokenizer = save(kind, tmp_path / "m"), load_tokenizer(locate_model(str(tmp_path / "m")))
     monkeypatch.setattr("sys.stdin", io.StringIO("Say it.\n"))
     monkeypatch.setattr(talk, "compute_dtype", lambda *_: torch.float32)  # in bf16 two tokens can be equally likely
-    assert chat.chat([str(tmp_path / "m")], Sampling(12, temperature=0.0)) == 0
+    assert chat.chat([str(tmp_path / "m")], SamplingParams(12, temperature=0.0)) == 0
     expected = tokenizer.decode(generate(plain, tokenizer.encode_prompt((Message("user", "Say it."),)), 12)).strip()
-    assert capsys.readouterr().out.removesuffix("\n") == whole_letters(expected)
+    assert capsys.readouterr().out.removesuffix("\n") == strip_partial_character(expected)

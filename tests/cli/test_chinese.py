@@ -10,7 +10,7 @@ import pytest
 from rich.cells import cell_len
 
 from preftune.cli import main
-from preftune.language import spoken
+from preftune.language import translate_for_terminal
 from tests import tiny
 from tests.catalogue import helps
 
@@ -27,7 +27,9 @@ def _terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_help_is_translated() -> None:
     """Names such as DPO are not translated."""
     assert [
-        text for text in helps() if not CHINESE.search(said := spoken(text)) and re.search("[a-z] [a-z]", said)
+        text
+        for text in helps()
+        if not CHINESE.search(said := translate_for_terminal(text)) and re.search("[a-z] [a-z]", said)
     ] == []
 
 

@@ -11,11 +11,11 @@ import pytest
 import typer
 
 import preftune
-from preftune.cli.commands import Commands
-from preftune.cli.main import resolve, run
+from preftune.cli.commands import CommandGroup
+from preftune.cli.main import resolve_arguments, run
 from preftune.errors import UserError
 
-app = Commands()
+app = CommandGroup()
 calls: list[dict[str, Any]] = []
 
 
@@ -106,7 +106,7 @@ def test_the_recipes_of_a_wheel_are_written_and_run(
     monkeypatch.chdir(tmp_path)
     assert run(["recipes"]) == 0 and f"{len(RECIPES)} files" in capsys.readouterr().out
     assert {path.name for path in Path("recipes").iterdir()} == RECIPES
-    assert resolve(["recipes/dpo.yaml"])[0] == "dpo"
+    assert resolve_arguments(["recipes/dpo.yaml"])[0] == "dpo"
 
 
 def test_in_a_clone_they_are_copied_and_nothing_is_overwritten(

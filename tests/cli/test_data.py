@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from preftune.cli.data import app
 from preftune.data.formats import read
-from preftune.data.formats.summary import lengths, summarise
+from preftune.data.formats.summary import length_statistics, summarise_dataset
 from preftune.errors import UserError
 
 runner = CliRunner(env={"COLUMNS": "200", "TERM": "dumb"})
@@ -58,7 +58,7 @@ def test_summary_by_hand(tmp_path: Path) -> None:
         {"prompt": "pppp", "chosen": "a", "rejected": "bb"},
     ]
     path.write_text("\n".join(map(json.dumps, rows)))
-    found = summarise(read(path))
+    found = summarise_dataset(read(path))
     assert (found.examples, found.prompts, found.repeated_examples, found.plain_prompts) == (4, 2, 1, 4)
     assert (found.strict_pairs, found.tied, found.better_longer) == (4, 0, (1 + 1 + 0.5 + 0) / 4)
     assert found.responses_per_example == {2: 4} and found.turns_per_prompt == {}
@@ -66,7 +66,7 @@ def test_summary_by_hand(tmp_path: Path) -> None:
 
 
 def test_lengths_by_nearest_rank() -> None:
-    found = lengths(range(100, 0, -1))
+    found = length_statistics(range(100, 0, -1))
     assert (found.least, found.median, found.mean, found.p95, found.most) == (1, 51, 50.5, 96, 100)
 
 

@@ -172,9 +172,9 @@ def test_records_without_a_pair_count_for_a_policy_s_perplexity_alone(place, cap
 
 
 def test_a_value_that_is_not_finite_drops_its_record_and_is_counted(place, capsys, monkeypatch):
-    real = held_out.response_values
+    real = held_out.compute_response_values
     monkeypatch.setattr(
-        held_out, "response_values", lambda *a: [v * math.nan if n == 2 else v for n, v in enumerate(real(*a))]
+        held_out, "compute_response_values", lambda *a: [v * math.nan if n == 2 else v for n, v in enumerate(real(*a))]
     )
     code, report, shown, _ = evaluated(place, capsys, str(place / "reward"))
     assert (

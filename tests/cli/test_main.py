@@ -23,7 +23,7 @@ from typer.main import get_command
 from preftune import __main__ as program
 from preftune import methods
 from preftune.cli import main as cli
-from preftune.cli.console import complain
+from preftune.cli.console import print_error
 from preftune.config.file import Section
 from preftune.errors import NonFiniteError, UserError
 from preftune.runs.signals import Stopped
@@ -92,7 +92,7 @@ def error_of(capsys: pytest.CaptureFixture[str], *words: str, code: int = 2) -> 
 def test_words_are_told_apart(words: list[str], expected: tuple[str, str | None, list[str]]) -> None:
     for name in ("c.yaml", "c"):
         Path(name).write_text("use: dpo\n")
-    name, path, overrides = cli.parse(words)
+    name, path, overrides = cli.parse_arguments(words)
     assert (name, path, overrides) == (expected[0], expected[1] and Path(expected[1]), expected[2])
 
 
@@ -114,7 +114,7 @@ def test_words_that_contradict(words: list[str], line: str) -> None:
     Path("c.yaml").write_text("use: dpo\n")
     Path("none.yaml").write_text("seed: 1\n")
     with pytest.raises(UserError) as caught:
-        cli.parse(words)
+        cli.parse_arguments(words)
     assert str(caught.value).startswith(line)
 
 
@@ -224,7 +224,7 @@ def test_mistakes_on_the_command_line(capsys: pytest.CaptureFixture[str], words:
 
 
 def test_a_long_message_is_not_folded_and_its_brackets_are_kept(capsys: pytest.CaptureFixture[str]) -> None:
-    complain("a [red]word[/red] " * 40)
+    print_error("a [red]word[/red] " * 40)
     assert capsys.readouterr().err == "preftune: " + ("a [red]word[/red] " * 40).strip() + "\n"
 
 

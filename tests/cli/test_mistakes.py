@@ -145,7 +145,7 @@ def test_score_leaves_its_responses_without_a_score(
     from preftune.models.save import save_model
 
     save_model(
-        open_reward_model(model, new_head="random"), load.load_tokenizer(load.locate(model)), tmp_path / "reward"
+        open_reward_model(model, new_head="random"), load.load_tokenizer(load.locate_model(model)), tmp_path / "reward"
     )
     assert run(["score", pairs, "--judge", str(tmp_path / "reward"), "--output", str(tmp_path / "scored.jsonl")]) == 0
     assert "4 responses scored, 2 could not be scored" in capfd.readouterr().err

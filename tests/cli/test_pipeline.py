@@ -12,8 +12,8 @@ from typer.main import get_command
 
 from preftune.cli.main import app
 from preftune.cli.main import run as preftune
-from preftune.cli.pipeline import PipelineConfig, load, run, stages
-from preftune.cli.words import resolve
+from preftune.cli.pipeline import PipelineConfig, load_pipeline, plan_stages, run_stages
+from preftune.cli.words import resolve_arguments
 from preftune.errors import UserError
 from tests import tiny
 
@@ -43,18 +43,20 @@ def pipeline(tmp_path: Path, **lr: float) -> PipelineConfig:
 
 
 def test_each_stage_reads_what_earlier_ones_made(tmp_path: Path) -> None:
-    sft, dpo, score = stages(pipeline(tmp_path))
+    sft, dpo, score = plan_stages(pipeline(tmp_path))
     assert sft.words[:2] == ("train", "sft") and f'output="{tmp_path}/out/sft"' in sft.words
     assert f'model="{tmp_path}/out/sft/final"' in dpo.words and dpo.reads == ("sft",)
     assert score.words == ("score", f"{tmp_path}/out/dpo/final", f"{tmp_path}/out/score/x") and score.reads == ("dpo",)
     with pytest.raises(UserError, match="`stage:later` is no earlier stage"):
-        stages(PipelineConfig.model_validate({"output": "o", "stages": {"sft": {"model": "stage:later"}, "later": {}}}))
+        plan_stages(
+            PipelineConfig.model_validate({"output": "o", "stages": {"sft": {"model": "stage:later"}, "later": {}}})
+        )
 
 
 def test_finished_stages_are_skipped_and_changed_ones_run_anew(tmp_path: Path) -> None:
     (tmp_path / "d").write_text("one")
     quiet = Console(quiet=True)
-    again = lambda commands, **lr: (run(pipeline(tmp_path, **lr), commands, quiet), commands.ran)
+    again = lambda commands, **lr: (run_stages(pipeline(tmp_path, **lr), commands, quiet), commands.ran)
     assert again(Commands(fails="dpo")) == (130, ["sft", "dpo"])
     assert again(Commands()) == (0, ["dpo", f"{tmp_path}/out/dpo/final"]), "the interrupted stage goes on"
     assert again(Commands()) == (0, [])
@@ -84,15 +86,15 @@ stages:
 
 @pytest.mark.parametrize("recipe", ["pipeline", "rlhf", "documents", "judge", "know", "overoptimisation"])
 def test_every_stage_of_a_recipe_has_valid_settings(recipe: str) -> None:
-    for stage in stages(load(ROOT / f"recipes/{recipe}.yml")):
+    for stage in plan_stages(load_pipeline(ROOT / f"recipes/{recipe}.yml")):
         if stage.words[0] == "train":
-            resolve(stage.words[1:])
+            resolve_arguments(stage.words[1:])
         else:
             get_command(app).resolve_command(None, [*stage.words])[1].make_context("", [*stage.words[1:]])  # type: ignore[attr-defined]
 
 
 def test_the_recipe_is_valid_and_mistakes_are_one_line(tmp_path: Path) -> None:
-    assert [stage.name for stage in stages(load(ROOT / "recipes/pipeline.yml"))] == [
+    assert [stage.name for stage in plan_stages(load_pipeline(ROOT / "recipes/pipeline.yml"))] == [
         "sft",
         "reward",
         "dpo",
@@ -101,4 +103,4 @@ def test_the_recipe_is_valid_and_mistakes_are_one_line(tmp_path: Path) -> None:
     ]
     (tmp_path / "p.yml").write_text("output: o\nstages: {a: ls}\n")
     with pytest.raises(UserError, match="a command that begins with `preftune`"):
-        load(tmp_path / "p.yml")
+        load_pipeline(tmp_path / "p.yml")

@@ -25,7 +25,7 @@ print(json.dumps({
 }))
 """
 installed = pytest.mark.skipif(
-    sys.platform != "linux" or preload.allocator() is None or preload.cuda(os.environ),
+    sys.platform != "linux" or preload.find_allocator_library() is None or preload.has_visible_gpu(os.environ),
     reason="needs Linux, cmeel-mimalloc and no GPU",
 )
 
@@ -34,7 +34,7 @@ def start(tmp_path: Path, *words: str, **env: str) -> tuple[dict, int, int]:
     """What the probe saw, its process id at the start, and how often Python started."""
     script, starts = tmp_path / "probe.py", tmp_path / "starts"
     script.write_text(PROBE)
-    clean = {k: v for k, v in os.environ.items() if k not in (preload.SWITCH, "LD_PRELOAD")}
+    clean = {k: v for k, v in os.environ.items() if k not in (preload.ALLOCATOR_VARIABLE, "LD_PRELOAD")}
     child = subprocess.Popen(
         [sys.executable, "-W", "error::UserWarning", "-X", "utf8=1", str(script), *words],
         stdout=subprocess.PIPE,
@@ -59,7 +59,7 @@ def test_a_heavy_command_runs_on_the_allocator_with_every_word_kept(tmp_path: Pa
 
 @installed
 def test_the_user_s_own_settings_are_kept(tmp_path: Path) -> None:
-    library = preload.allocator()
+    library = preload.find_allocator_library()
     seen, _, _ = start(tmp_path, "train", MIMALLOC_PURGE_DELAY="10", LD_PRELOAD="libm.so.6")
     assert seen["env"]["MIMALLOC_PURGE_DELAY"] == "10"
     assert seen["env"]["LD_PRELOAD"] == f"{library}:libm.so.6"
@@ -85,32 +85,32 @@ def test_another_allocator_or_a_gpu_is_left_alone(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(sys, "platform", "linux")
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "preftune", "train"])
     monkeypatch.delitem(sys.modules, "torch", raising=False)
-    monkeypatch.setattr(preload, "cuda", lambda env: False)
+    monkeypatch.setattr(preload, "has_visible_gpu", lambda env: False)
     models_are_read = ("train", "quickstart", "check", "chat", "evaluate", "sample", "score")
-    assert all(preload.wanted([command], {}) for command in models_are_read)
-    assert not preload.wanted(["select", "best"], {})
-    assert not preload.wanted(["train"], {"LD_PRELOAD": "/usr/lib/libjemalloc.so.2"})
-    assert not preload.wanted(["train"], {"LD_PRELOAD": "libtcmalloc_minimal.so.4"})
-    monkeypatch.setattr(preload, "cuda", lambda env: True)
-    assert not preload.wanted(["train"], {})
+    assert all(preload.should_preload([command], {}) for command in models_are_read)
+    assert not preload.should_preload(["select", "best"], {})
+    assert not preload.should_preload(["train"], {"LD_PRELOAD": "/usr/lib/libjemalloc.so.2"})
+    assert not preload.should_preload(["train"], {"LD_PRELOAD": "libtcmalloc_minimal.so.4"})
+    monkeypatch.setattr(preload, "has_visible_gpu", lambda env: True)
+    assert not preload.should_preload(["train"], {})
 
 
 def test_not_after_torch_and_not_for_a_program_from_stdin(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "platform", "linux")
-    monkeypatch.setattr(preload, "cuda", lambda env: False)
+    monkeypatch.setattr(preload, "has_visible_gpu", lambda env: False)
     monkeypatch.setattr(sys, "orig_argv", ["python", "-", "train"])
     monkeypatch.delitem(sys.modules, "torch", raising=False)
-    assert not preload.wanted(["train"], {})
+    assert not preload.should_preload(["train"], {})
     monkeypatch.setattr(sys, "orig_argv", ["python", "-m", "preftune", "train"])
     monkeypatch.setitem(sys.modules, "torch", sys)
-    assert not preload.wanted(["train"], {})
+    assert not preload.should_preload(["train"], {})
 
 
 def test_a_hidden_gpu_is_no_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Path, "exists", lambda self: True)
-    assert preload.cuda({})
-    assert not preload.cuda({"CUDA_VISIBLE_DEVICES": ""})
-    assert not preload.cuda({"CUDA_VISIBLE_DEVICES": "-1"})
+    assert preload.has_visible_gpu({})
+    assert not preload.has_visible_gpu({"CUDA_VISIBLE_DEVICES": ""})
+    assert not preload.has_visible_gpu({"CUDA_VISIBLE_DEVICES": "-1"})
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ import pytest
 from rich.console import Console
 
 import preftune as module
-from preftune.cli.api.sweep import folder_name
+from preftune.cli.api.sweep import make_trial_folder_name
 from preftune.cli.main import run as preftune
-from preftune.cli.sweep import Sweep, Trial, split, sweep, trials
+from preftune.cli.sweep import Trial, TrialScheduler, plan_trials, run_sweep, split_values
 from preftune.errors import UserError
 from tests import tiny
 
@@ -57,11 +57,11 @@ def test_each_combination_is_a_run_and_a_page_compares_them(
 ) -> None:
     varied = ["lr=1e-3,1e-2", "method.beta=0.1,0.5"]
     stopped = Commands(**{"1e2": 130})
-    assert sweep([*words, *varied], QUIET, stopped) == 130
+    assert run_sweep([*words, *varied], QUIET, stopped) == 130
     first = ["lr-1e-3_method.beta-0.1", "lr-1e-3_method.beta-0.5"]
     assert stopped.ran == [*first, "lr-1e-2_method.beta-0.1"], "a stopped run ends the sweep"
     rest = Commands()
-    assert sweep([*words, *varied], QUIET, rest) == 0
+    assert run_sweep([*words, *varied], QUIET, rest) == 0
     assert rest.ran == ["lr-1e-2_method.beta-0.1", "lr-1e-2_method.beta-0.5"], "finished runs are not repeated"
     printed = capsys.readouterr().out
     assert "Highest held-out accuracy: " in printed and "cannot be told apart" in printed
@@ -73,7 +73,7 @@ def test_each_combination_is_a_run_and_a_page_compares_them(
 
 @pytest.mark.long
 def test_losses_are_compared_prompt_by_prompt(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert sweep(["sft", *words[1:], "lr=1e-9,1e-2"], QUIET, Commands()) == 0
+    assert run_sweep(["sft", *words[1:], "lr=1e-9,1e-2"], QUIET, Commands()) == 0
     printed = " ".join(capsys.readouterr().out.split())
     assert re.search(
         r"lr-1e-2, 5\.\d+\. The next one is lr-1e-9, higher by (\S+) \(\S+ to \S+\)\. Its model", printed
@@ -83,23 +83,23 @@ def test_losses_are_compared_prompt_by_prompt(words: list[str], capsys: pytest.C
 @pytest.mark.long
 def test_a_run_that_fails_does_not_end_the_others(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     commands = Commands(**{"1": 3})
-    assert sweep([*words, "lr=1,1e-3"], Console(), commands) == 0 and len(commands.ran) == 2
+    assert run_sweep([*words, "lr=1,1e-3"], Console(), commands) == 0 and len(commands.ran) == 2
     assert "lr=1 became unstable" in capsys.readouterr().out
 
 
 def test_mistakes_of_all_runs_show_before_the_first(words: list[str]) -> None:
     with pytest.raises(UserError, match="no setting has several values"):
-        trials(words)
+        plan_trials(words)
     with pytest.raises(UserError, match="beta"):
-        trials([*words, "method.beta=0.1,-1"])
+        plan_trials([*words, "method.beta=0.1,-1"])
     with pytest.raises(UserError, match="there are none"):
-        trials([*(word for word in words if "eval" not in word), "lr=1,2"])
+        plan_trials([*(word for word in words if "eval" not in word), "lr=1,2"])
 
 
 def test_commas_in_brackets_do_not_separate_values_and_a_name_depends_on_its_own_settings() -> None:
-    assert split("[a,b],[c]") == ["[a,b]", "[c]"] and split("{a: 1, b: 2}") == ["{a: 1, b: 2}"]
-    assert folder_name({"lr": "1e-6"}) == "lr-1e-6"
-    names = {folder_name({"model": model}) for model in ("runs/a", "runs-a", "x" * 300, "x" * 301)}
+    assert split_values("[a,b],[c]") == ["[a,b]", "[c]"] and split_values("{a: 1, b: 2}") == ["{a: 1, b: 2}"]
+    assert make_trial_folder_name({"lr": "1e-6"}) == "lr-1e-6"
+    names = {make_trial_folder_name({"model": model}) for model in ("runs/a", "runs-a", "x" * 300, "x" * 301)}
     assert len(names) == 4 and all("/" not in name and len(name) < 120 for name in names)
 
 
@@ -126,7 +126,7 @@ def test_each_gpu_has_one_run_and_a_signal_reaches_them_all(tmp_path: Path) -> N
         def send_signal(self, number: int) -> None:
             self.code = 128 + number
 
-    assert Sweep(QUIET, lambda trial, gpu: Process(gpu)).run(every, ["0", "1"]) == {}
+    assert TrialScheduler(QUIET, lambda trial, gpu: Process(gpu)).run(every, ["0", "1"]) == {}
     assert len(most) == 5 and max(most) == 2
 
     def begin(trial: Trial, gpu: str | None) -> Process:
@@ -135,14 +135,14 @@ def test_each_gpu_has_one_run_and_a_signal_reaches_them_all(tmp_path: Path) -> N
             signal.raise_signal(signal.SIGTERM)
         return process
 
-    stopped = Sweep(QUIET, begin)
+    stopped = TrialScheduler(QUIET, begin)
     assert stopped.run(every, ["0", "1"]) == {"lr=0": 143, "lr=1": 143} and stopped.stopped == signal.SIGTERM
 
 
 @pytest.mark.long
 def test_seeds_belong_together(words: list[str], tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """One row for each setting: the mean over seeds, with the interval of Student's t, and the difference seed by seed."""
-    assert sweep([*words, "seed=1,2,3", "lr=1e-3,1e-1"], QUIET, Commands()) == 0
+    assert run_sweep([*words, "seed=1,2,3", "lr=1e-3,1e-1"], QUIET, Commands()) == 0
     printed = " ".join(capsys.readouterr().out.split())
     assert "mean over 3 seeds: lr=" in printed and "seed" not in printed.partition("held-out")[0]
     assert "Held-out results over these settings" in (tmp_path / "sweep/comparison.html").read_text()

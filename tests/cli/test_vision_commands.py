@@ -12,16 +12,16 @@ from starlette.testclient import TestClient
 
 import preftune
 from preftune.cli import conversation as chat
-from preftune.data.images import address
+from preftune.data.images import to_data_url
 from preftune.data.records import Message
 from preftune.errors import UserError
 from preftune.feedback.app.serve import create_api
 from preftune.feedback.app.speakers import LocalModel
-from preftune.models.load import load_tokenizer, locate
+from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.open import open_policy
 from preftune.runs.device import CPU, compute_dtype
-from preftune.sampling.sampling import Sampling
-from preftune.sampling.talk import answer
+from preftune.sampling.sampling import SamplingParams
+from preftune.sampling.talk import stream_reply
 from tests import tiny_images
 
 pytestmark = pytest.mark.precision_sensitive
@@ -41,11 +41,11 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture
 def said(folder: Path) -> dict[str, str]:
     """The model's answer for each image."""
-    source = locate(str(folder / "model"))
+    source = locate_model(str(folder / "model"))
     policy, tokenizer = open_policy(source, compute=compute_dtype("auto", CPU)), load_tokenizer(source)
     asked = lambda colour: [Message("user", f"<image>{ASK}", {"images": [str(folder / f"{colour}.png")]})]
     said = {
-        colour: answer(policy, tokenizer, asked(colour), Sampling(8, 0), 0, lambda piece: None).text
+        colour: stream_reply(policy, tokenizer, asked(colour), SamplingParams(8, 0), 0, lambda piece: None).text
         for colour in ("red", "blue")
     }
     assert said["red"] != said["blue"]
@@ -56,10 +56,10 @@ def test_chat(
     folder: Path, said: dict[str, str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{ASK}\n"))
-    assert chat.chat([str(folder / "model")], Sampling(8, 0), images=[str(folder / "blue.png")]) == 0
+    assert chat.chat([str(folder / "model")], SamplingParams(8, 0), images=[str(folder / "blue.png")]) == 0
     assert capsys.readouterr().out.strip() == said["blue"].strip()
     with pytest.raises(UserError, match=r"gone\.png cannot be read"):
-        chat.chat([str(folder / "model")], Sampling(8, 0), images=["gone.png"])
+        chat.chat([str(folder / "model")], SamplingParams(8, 0), images=["gone.png"])
 
 
 @pytest.mark.long
@@ -71,13 +71,13 @@ def test_serve(folder: Path, said: dict[str, str]) -> None:
         asked = {"model": "tiny", "messages": [{"role": "user", "content": content}], "temperature": 0, "max_tokens": 8}
         return api.post("/v1/chat/completions", json=asked).json()
 
-    sent = ask(address((folder / "red.png").read_bytes()))
+    sent = ask(to_data_url((folder / "red.png").read_bytes()))
     assert sent["choices"][0]["message"]["content"] == said["red"]
     assert "no `data:` address" in ask(str(folder / "red.png"))["error"]["message"], (
         "a client reads no file of the server"
     )
     assert "on the network" in ask("https://example.org/a.png")["error"]["message"]
-    assert "it is no image" in ask(address(b"text"))["error"]["message"]
+    assert "it is no image" in ask(to_data_url(b"text"))["error"]["message"]
 
 
 @pytest.mark.usefixtures("auto_means_fp32")
@@ -92,4 +92,4 @@ def test_sample_and_compare(folder: Path, said: dict[str, str]) -> None:
     result = preftune.compare(
         [str(answers), str(folder / "model")], folder / "asked.jsonl", "length", output=folder / "out", max_new_tokens=4
     )
-    assert address((folder / "red.png").read_bytes()) in result.page.read_text()
+    assert to_data_url((folder / "red.png").read_bytes()) in result.page.read_text()

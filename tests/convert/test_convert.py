@@ -8,8 +8,8 @@ import pytest
 from typer.testing import CliRunner
 
 from preftune.cli.main import app
-from preftune.cli.words import resolve
-from preftune.convert import Converted, convert
+from preftune.cli.words import resolve_arguments
+from preftune.convert import ConversionResult, convert_config
 from preftune.errors import UserError
 from tests.test_foreign_names import names, picked
 
@@ -146,17 +146,17 @@ DPOTrainer("acme/small", args=DPOConfig(output_dir="out"), train_dataset=halves[
 """
 
 
-def converted(tmp_path: Path, name: str, text: str, method: str | None = None) -> Converted:
+def converted(tmp_path: Path, name: str, text: str, method: str | None = None) -> ConversionResult:
     """What becomes of a file, or of a command where there is no name."""
     if name:
         (tmp_path / name).write_text(text)
-    return convert(str(tmp_path / name) if name else text, method)
+    return convert_config(str(tmp_path / name) if name else text, method)
 
 
-def loaded(made: Converted, tmp_path: Path) -> dict[str, object]:
+def loaded(made: ConversionResult, tmp_path: Path) -> dict[str, object]:
     """The config as `preftune train` reads it."""
     (tmp_path / "new.yaml").write_text(made.yaml)
-    return resolve([str(tmp_path / "new.yaml")])[1].model_dump(mode="json")
+    return resolve_arguments([str(tmp_path / "new.yaml")])[1].model_dump(mode="json")
 
 
 def test_llamafactory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -221,7 +221,7 @@ GRPOTrainer("dpo", reward_funcs=accuracy_reward, args=online, train_dataset=load
 
 
 def test_steps_without_effect_are_named(tmp_path: Path) -> None:
-    made = convert(
+    made = convert_config(
         "trl dpo --model_name_or_path a/b --dataset_name a/c --output_dir out --eval_strategy epoch --eval_steps 50"
     )
     assert made.left == {
@@ -242,7 +242,7 @@ def test_of_two_trainers_in_a_script_each_has_its_own_settings(tmp_path: Path) -
         "output": "dpo",
     }
     assert picked(loaded(first, tmp_path), wanted) == wanted
-    second = convert(str(tmp_path / "old.py"), "grpo")
+    second = convert_config(str(tmp_path / "old.py"), "grpo")
     wanted = {
         "use": "grpo",
         "method.kl": 0.04,
@@ -262,7 +262,7 @@ def test_of_two_trainers_in_a_script_each_has_its_own_settings(tmp_path: Path) -
 def test_of_two_commands_in_a_script_the_one_that_was_asked_for_is_converted(tmp_path: Path) -> None:
     rest = "--model_name_or_path acme/small --dataset_name acme/rows --output_dir out"
     (tmp_path / "old.sh").write_text(f"trl sft {rest} --learning_rate 1e-5\ntrl dpo {rest} --learning_rate 1e-6\n")
-    assert [convert(str(tmp_path / "old.sh"), method).method for method in (None, "sft", "dpo")] == [
+    assert [convert_config(str(tmp_path / "old.sh"), method).method for method in (None, "sft", "dpo")] == [
         "sft",
         "sft",
         "dpo",
@@ -336,7 +336,7 @@ ray job submit --address="http://127.0.0.1:8265" -- python3 -m openrlhf.cli.trai
 def test_where_nothing_is_set_the_tool_s_own_value_counts(
     command: str, wanted: dict[str, object], tmp_path: Path
 ) -> None:
-    made = convert(
+    made = convert_config(
         f"{command} --model_name_or_path acme/small --output_dir out"
         + " --dataset acme/rows" * ("--dataset" not in command)
     )
@@ -357,10 +357,10 @@ def test_trl_commands_and_their_config_files(tmp_path: Path, monkeypatch: pytest
         "prompts_per_step": 16,
         "lora": None,
     }
-    assert picked(loaded(convert(line), tmp_path), wanted) == wanted
+    assert picked(loaded(convert_config(line), tmp_path), wanted) == wanted
     with pytest.raises(UserError, match="--method dpo"):
-        convert("c.yaml")
-    assert convert("c.yaml", "dpo").method == "dpo"
+        convert_config("c.yaml")
+    assert convert_config("c.yaml", "dpo").method == "dpo"
 
 
 @pytest.mark.parametrize(
@@ -381,15 +381,15 @@ def test_trl_commands_and_their_config_files(tmp_path: Path, monkeypatch: pytest
 )
 def test_what_cannot_be_converted_is_one_clear_line(source: str, words: str) -> None:
     with pytest.raises(UserError, match=words):
-        convert(source)
+        convert_config(source)
 
 
 def test_no_setting_of_trl_is_lost_without_a_word() -> None:
     base = "trl dpo --model_name_or_path acme/small-chat --dataset_name acme/pairs --output_dir out"
-    plain = convert(base)
+    plain = convert_config(base)
     silent = []
     for name in sorted(names("dpo") - {"model_name_or_path", "dataset_name", "output_dir", "loss_type"}):
-        made = convert(f"{base} --{name} 7")
+        made = convert_config(f"{base} --{name} 7")
         if made.yaml == plain.yaml and name not in {one for names in made.left.values() for one in names}:
             silent.append(name)
     assert silent == []
@@ -403,14 +403,14 @@ def test_the_command_writes_a_file_and_never_over_one(tmp_path: Path) -> None:
         str(tmp_path / "new.yaml"),
     ]
     assert CliRunner().invoke(app, words).exit_code == 0
-    assert resolve([str(tmp_path / "new.yaml")])[0] == "sft"
+    assert resolve_arguments([str(tmp_path / "new.yaml")])[0] == "sft"
     assert isinstance(CliRunner().invoke(app, words).exception, UserError)
 
 
 def test_in_verl_a_model_without_a_dot_is_a_group_of_settings() -> None:
     words = "python -m verl.trainer.sft_trainer model=hf_model data.train_files=a.parquet optim.lr=1e-5 model.path="
-    assert "hf_model" not in convert(words).yaml and "model" in convert(words).missing
-    assert "model: m" in convert(words + "m").yaml
+    assert "hf_model" not in convert_config(words).yaml and "model" in convert_config(words).missing
+    assert "model: m" in convert_config(words + "m").yaml
 
 
 def test_the_reward_server_of_paddlenlp_gives_the_scores(tmp_path: Path) -> None:
@@ -418,7 +418,7 @@ def test_the_reward_server_of_paddlenlp_gives_the_scores(tmp_path: Path) -> None
     file.write_text(
         "rl_algorithm: grpo\nactor_model_name_or_path: m\nuse_rm_server: true\nreward_server: http://127.0.0.1:8731\n"
     )
-    assert 'judge: "http://127.0.0.1:8731"' in convert(str(file)).yaml
+    assert 'judge: "http://127.0.0.1:8731"' in convert_config(str(file)).yaml
 
 
 # ---- each tool, and all that a shell can do
@@ -690,4 +690,4 @@ trl sft --model_name_or_path acme/small --dataset_name acme/talks --output_dir o
 def test_a_value_that_the_source_states_is_written_even_if_it_is_our_default(tmp_path: Path) -> None:
     source = tmp_path / "old.yaml"
     source.write_text(LLAMAFACTORY.replace("lora_rank: 4", "lora_rank: 16"))
-    assert "  rank: 16" in convert(str(source)).yaml
+    assert "  rank: 16" in convert_config(str(source)).yaml

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from preftune.convert.shell import Script, code_in
+from preftune.convert.shell import ShellScript, get_unresolved_code
 from preftune.errors import UserError
 
 SCRIPTS = {
@@ -73,13 +73,13 @@ def test_words_are_those_of_bash(name: str, tmp_path: Path) -> None:
     )
     wanted = [part.split("\0") for part in run.stdout.split("\0\n\0")[:-1]]
     assert wanted, run.stderr
-    assert [command.words[1:] for command in Script(text, tmp_path).commands] == wanted
+    assert [command.words[1:] for command in ShellScript(text, tmp_path).commands] == wanted
 
 
 def test_what_only_a_run_can_know_is_marked() -> None:
     script = 'train --a $RATE --b "$(date +%s)" --c x$1 --d "$(try-it && echo yes || echo no)"'
-    (command,) = Script(script, Path()).commands
-    assert [code_in(word) for word in command.words] == [
+    (command,) = ShellScript(script, Path()).commands
+    assert [get_unresolved_code(word) for word in command.words] == [
         None,
         None,
         "$RATE",
@@ -95,4 +95,4 @@ def test_what_only_a_run_can_know_is_marked() -> None:
 
 def test_a_script_without_end_is_refused() -> None:
     with pytest.raises(UserError, match="calls itself"):
-        Script("again() { train; again; }; again", Path())
+        ShellScript("again() { train; again; }; again", Path())

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from preftune.data.dataset import Account, Dataset, Dropped, joined
+from preftune.data.dataset import ColumnUsage, Dataset, DroppedRow, concatenate_datasets
 from preftune.data.records import Example, Response
 
 RECORD = Example("Sea?", (Response("Blue."),))
@@ -10,9 +10,9 @@ RECORD = Example("Sea?", (Response("Blue."),))
 
 def test_every_row_is_kept_or_dropped_and_the_sentence_says_why() -> None:
     dropped = (
-        Dropped("a.csv:2", "empty_response"),
-        Dropped("a.csv:5", "too short for this loss"),
-        Dropped("a.csv:7", "empty_response"),
+        DroppedRow("a.csv:2", "empty_response"),
+        DroppedRow("a.csv:5", "too short for this loss"),
+        DroppedRow("a.csv:7", "empty_response"),
     )
     data = Dataset((RECORD, RECORD), "trl", dropped, truncated=1)
     assert data.rows == 5 and data.dropped_by_reason() == {"empty_response": 2, "too short for this loss": 1}
@@ -24,8 +24,10 @@ def test_every_row_is_kept_or_dropped_and_the_sentence_says_why() -> None:
 
 
 def test_data_sets_are_joined_with_all_that_is_known_of_them() -> None:
-    first = Dataset((RECORD,), "trl", (Dropped("a:1", "bad_score"),), {"a": "1"}, Account({"q": "prompt"}, ("date",)))
-    second = Dataset((RECORD, RECORD), "hh", (), {"b": "2"}, Account({"date": "date"}))
-    both = joined([first, second])
+    first = Dataset(
+        (RECORD,), "trl", (DroppedRow("a:1", "bad_score"),), {"a": "1"}, ColumnUsage({"q": "prompt"}, ("date",))
+    )
+    second = Dataset((RECORD, RECORD), "hh", (), {"b": "2"}, ColumnUsage({"date": "date"}))
+    both = concatenate_datasets([first, second])
     assert (both.rows, len(both.examples), both.format, both.sha256) == (4, 3, "trl, hh", "1, 2")
     assert both.dropped == first.dropped and str(both.account) == "Columns: prompt <- q, date"

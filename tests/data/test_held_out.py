@@ -18,22 +18,22 @@ from preftune.config.run import RunConfig
 from preftune.data import formats
 from preftune.data.formats.identity import prompt_key
 from preftune.data.held_out import (
-    TrainedOn,
-    about_training,
+    TrainingPrompts,
+    compute_mixture_counts,
+    describe_contamination,
     describe_leaks,
-    divided_by,
-    for_evaluation,
+    find_unseen_records,
+    fingerprint_split,
     is_held_out,
     read_splits,
-    shares,
-    split,
-    trained_on,
-    unseen,
+    read_trained_on,
+    select_evaluation_records,
+    split_examples,
 )
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.feedback.methods import split as split_of_app
-from preftune.methods import find
+from preftune.feedback.methods import split_held_out as split_of_app
+from preftune.methods import find_method
 from preftune.runs.manifest import read_manifest
 from tests import tiny
 
@@ -45,7 +45,7 @@ def write(path: Path, count: int) -> str:
 
 
 def config(**settings: object) -> RunConfig:
-    return find("sft").config.model_validate({"model": "m", "output": "o", **settings})
+    return find_method("sft").config.model_validate({"model": "m", "output": "o", **settings})
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def config(**settings: object) -> RunConfig:
 def test_shares_by_hand(
     sizes: tuple[int, ...], weights: tuple[float, ...], limit: int | None, counts: list[int]
 ) -> None:
-    assert shares(sizes, weights, limit) == counts
+    assert compute_mixture_counts(sizes, weights, limit) == counts
 
 
 def test_weights_mix_files_and_one_line_says_how_many_records_of_each(tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_eval_data_wins_over_a_recipes_eval_fraction(tmp_path: Path) -> None:
 
 def test_a_prompt_is_on_the_same_side_whatever_the_order_the_other_rows_and_the_share() -> None:
     examples = list(formats.read("sample:hh_pairs").examples)
-    side = lambda examples, share: {prompt_key(one) for one in split(examples, share)[1]}
+    side = lambda examples, share: {prompt_key(one) for one in split_examples(examples, share)[1]}
     held = side(examples, 0.2)
     random.Random(7).shuffle(examples)
     assert side(examples, 0.2) == held and side(examples[:90], 0.2) == held & set(map(prompt_key, examples[:90]))
@@ -139,7 +139,7 @@ def test_the_share_of_prompts_that_is_held_out_is_as_wanted() -> None:
 
 def test_each_side_has_a_prompt() -> None:
     few = [formats.read("sample:hh_pairs").examples[n] for n in (0, 50, 100)]
-    assert all(split(few, 0.001)) and all(split(few, 0.999))
+    assert all(split_examples(few, 0.001)) and all(split_examples(few, 0.999))
 
 
 def write_pairs(path: Path, numbers: range) -> None:
@@ -168,7 +168,7 @@ def evaluated(capsys: pytest.CaptureFixture[str], output: Path, *words: object) 
 
 def test_a_model_that_was_moved_still_knows_what_it_learned(trained: Path, tmp_path: Path) -> None:
     moved = shutil.copytree(trained / "1" / "final", tmp_path / "moved")
-    assert trained_on(moved) == trained_on(trained / "1") is not None
+    assert read_trained_on(moved) == read_trained_on(trained / "1") is not None
 
 
 def test_every_caller_knows_what_a_run_held_out(
@@ -177,8 +177,8 @@ def test_every_caller_knows_what_a_run_held_out(
     """A run with seed 2 once had 20 of its 27 "held-out" prompts from the training data."""
     data = trained / "pairs.jsonl"
     every = formats.read(data).examples
-    learned, held = split(every, 0.3)
-    runs = [unseen(trained / seed) for seed in "12"]
+    learned, held = split_examples(every, 0.3)
+    runs = [find_unseen_records(trained / seed) for seed in "12"]
     for known in runs:
         assert {one.id for one in known.held_out} == {one.id for one in held} and {one.id for one in known.learned} == {
             one.id for one in learned
@@ -199,13 +199,15 @@ def test_a_model_that_was_moved_or_exported_and_data_that_grew(
 ) -> None:
     moved = shutil.copytree(trained / "2" / "final", tmp_path / "moved")
     preftune.export(trained / "2", tmp_path / "merged", to="merged")
-    known, places = trained_on(trained / "2"), [moved, tmp_path / "merged", tmp_path / "merged" / "model.gguf"]
-    assert known is not None and known.keys and all(trained_on(place) == known for place in places)
+    known, places = read_trained_on(trained / "2"), [moved, tmp_path / "merged", tmp_path / "merged" / "model.gguf"]
+    assert known is not None and known.keys and all(read_trained_on(place) == known for place in places)
     grown = tmp_path / "grown.jsonl"
     write_pairs(grown, range(90))
     assert sum(one not in known for one in formats.read(grown).examples) > 30
     kept, _ = evaluated(capsys, tmp_path / "figures.json", moved, grown, "--eval-fraction", "0.3")
-    assert kept == len(split(formats.read(grown).examples, 0.3)[1]), "none of the held-out prompts was trained on"
+    assert kept == len(split_examples(formats.read(grown).examples, 0.3)[1]), (
+        "none of the held-out prompts was trained on"
+    )
 
 
 def test_a_model_of_ours_without_its_data_says_that_nobody_knows(
@@ -230,7 +232,7 @@ def test_what_a_model_was_trained_on_before_counts_too(trained: Path, tmp_path: 
         "show_responses=0",
     ]
     assert run(["train", "sft", *words]) == 0
-    before, after = trained_on(trained / "1"), trained_on(tmp_path / "run" / "final")
+    before, after = read_trained_on(trained / "1"), read_trained_on(tmp_path / "run" / "final")
     assert before is not None and after is not None and before.keys < after.keys
     assert all(one in after for one in formats.read(other).examples)
 
@@ -240,21 +242,21 @@ def test_evaluating_a_larger_fraction_leaves_out_the_prompts_that_were_trained_o
 ) -> None:
     data = trained / "pairs.jsonl"
     examples = formats.read(data).examples
-    held_out = split(examples, 0.3)[1]
-    assert len(split(examples, 0.7)[1]) > len(held_out)
+    held_out = split_examples(examples, 0.3)[1]
+    assert len(split_examples(examples, 0.7)[1]) > len(held_out)
     kept, _ = evaluated(capsys, tmp_path / "figures.json", trained / "1", data, "--eval-fraction", "0.7")
     assert kept == len(held_out)
-    TrainedOn.of(examples).write(tmp_path)
+    TrainingPrompts.of(examples).write(tmp_path)
     with pytest.raises(UserError, match="trained on all of these prompts"):
-        for_evaluation(examples, str(tmp_path), 0.3, 0)
+        select_evaluation_records(examples, str(tmp_path), 0.3, 0)
 
 
 def test_evaluate_reports_variants_of_training_prompts(trained: Path) -> None:
-    learned, held_out = split(formats.read(trained / "pairs.jsonl").examples, 0.3)
+    learned, held_out = split_examples(formats.read(trained / "pairs.jsonl").examples, 0.3)
     variants = [
         replace(example, prompt=example.question.lower().rstrip("?")) for example in (*learned[:4], *held_out[:3])
     ]
-    assert about_training(variants, str(trained / "1")) == [
+    assert describe_contamination(variants, str(trained / "1")) == [
         "4 of these 7 prompts start with the same question as a prompt that the model was trained on."
     ]
 
@@ -265,11 +267,11 @@ def test_evaluate_reports_near_duplicates_across_the_split(tmp_path: Path) -> No
         for n in range(60)
         for start in ("How long", "How wide")
     ]
-    train, held_out = split(examples, 0.3)
-    TrainedOn.of(train).write(tmp_path)
+    train, held_out = split_examples(examples, 0.3)
+    TrainingPrompts.of(train).write(tmp_path)
     rivers = {example.question[9:] for example in train}
     leaked = sum(example.question[9:] in rivers for example in held_out)
-    (line,) = for_evaluation(examples, str(tmp_path), 0.3, 0)[1]
+    (line,) = select_evaluation_records(examples, str(tmp_path), 0.3, 0)[1]
     assert line.startswith(f"Near-duplicates: {leaked} of {len(held_out)} held-out prompts")
 
 
@@ -306,14 +308,18 @@ def test_runs_and_models_of_earlier_releases_keep_their_split(rule: str | int, t
     assert held_out_by(output=str(old)) == expected, "resumed"
     assert held_out_by(output=str(tmp_path / "seed-2")) == expected, "added to the sweep"
     assert held_out_by(model=str(old / "final")) == expected, "continued from the model"
-    assert for_evaluation(examples, str(old / "final"), 0.3, 0)[0] == list(unseen(old).held_out) == expected
+    assert (
+        select_evaluation_records(examples, str(old / "final"), 0.3, 0)[0]
+        == list(find_unseen_records(old).held_out)
+        == expected
+    )
     assert (
         held_out_by(output=str(tmp_path / "other"))
         == held_out_by(output=str(old), restart=True)
-        == split(examples, 0.3)[1]
+        == split_examples(examples, 0.3)[1]
         != expected
     )
-    assert divided_by(read_manifest(old)) != divided_by(read_manifest(trained / "1")), (
+    assert fingerprint_split(read_manifest(old)) != fingerprint_split(read_manifest(trained / "1")), (
         "reports do not rank them together"
     )
 
@@ -335,14 +341,14 @@ def test_a_run_from_an_earlier_model_passes_its_split_on(
         assert run(["train", "sft", *words, f"max_steps={steps}"]) == 0
         assert read_manifest(output).split == "prompt"
     assert "held out by their exact text" in "".join(capsys.readouterr())
-    assert for_evaluation(formats.read(data).examples, str(output / "final"), 0.3, 0)[0] == expected
+    assert select_evaluation_records(formats.read(data).examples, str(output / "final"), 0.3, 0)[0] == expected
 
 
 def test_training_warns_of_near_duplicates_and_of_what_the_starting_model_has_seen(
     trained: Path, tmp_path: Path
 ) -> None:
     data = write(tmp_path / "a.jsonl", 30)
-    learned = unseen(trained / "1").learned
+    learned = find_unseen_records(trained / "1").learned
     other = tmp_path / "other.jsonl"
     rows = [{"prompt": prompt, "completion": "yes"} for prompt in ("A 7!", "a 8", learned[0].question, "Something new")]
     other.write_text("".join(json.dumps(row) + "\n" for row in rows))

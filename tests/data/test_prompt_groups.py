@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from preftune.data import formats, near_duplicates
-from preftune.data.held_out import describe_near_duplicates, split, split_with_seed
+from preftune.data.held_out import describe_near_duplicates, split_examples, split_with_seed
 from preftune.data.near_duplicates import find_near_duplicates
 from preftune.data.prompt_groups import first_question
 from preftune.data.records import Example, Message
@@ -46,7 +46,7 @@ VARIANTS: dict[str, Callable[[str], Example]] = {
 def test_a_variant_is_on_the_side_of_its_original(name: str) -> None:
     originals = [Example(question(n), ()) for n in range(100)]
     variants = [VARIANTS[name](question(n)) for n in range(100)]
-    for _, held_out in (split(originals + variants, 0.3), split_with_seed(originals + variants, 0.3, 5)):
+    for _, held_out in (split_examples(originals + variants, 0.3), split_with_seed(originals + variants, 0.3, 5)):
         assert [one in held_out for one in originals] == [one in held_out for one in variants]
         assert 40 <= len(held_out) <= 80
 
@@ -83,18 +83,20 @@ OPENINGS: dict[str, Callable[[int], Example]] = {
 def test_a_common_opening_is_spread_over_both_sides(name: str, others: int) -> None:
     opened = [OPENINGS[name](n) for n in range(500)]
     rest = [Example(f"Another question, number {n}", ()) for n in range(others)]
-    held_out = set(map(id, split(opened + rest, 0.2)[1]))
+    held_out = set(map(id, split_examples(opened + rest, 0.2)[1]))
     assert sum(id(one) in held_out for one in opened) / 500 == pytest.approx(0.2, abs=0.06)
 
     smaller = opened[:100] + rest[:300]
     random.Random(0).shuffle(smaller)
-    assert set(map(id, split(smaller, 0.2)[1])) == held_out & set(map(id, smaller)), "order and growth move no record"
-    assert set(map(id, split(opened + rest, 0.1)[1])) < held_out
+    assert set(map(id, split_examples(smaller, 0.2)[1])) == held_out & set(map(id, smaller)), (
+        "order and growth move no record"
+    )
+    assert set(map(id, split_examples(opened + rest, 0.1)[1])) < held_out
 
 
 def test_variants_after_a_common_opening_stay_together_and_the_opening_is_reported() -> None:
     examples = [chat(INSTRUCTION, change(question(n))) for n in range(50) for change in (str.lower, str.upper)]
-    train, held_out = split(examples, 0.3)
+    train, held_out = split_examples(examples, 0.3)
     assert not {one.question.lower() for one in train} & {one.question.lower() for one in held_out}
     (line,) = describe_near_duplicates(train, held_out)
     assert line.startswith(f"{len(held_out)} of {len(held_out)} held-out prompts checked share a common first turn")
@@ -102,12 +104,12 @@ def test_variants_after_a_common_opening_stay_together_and_the_opening_is_report
 
 def test_a_frequent_question_with_few_variants_is_not_a_common_opening() -> None:
     examples = [chat(question(n), system=f"You are persona {persona}.") for n in range(8) for persona in range(5)]
-    train, held_out = split(examples, 0.4)
+    train, held_out = split_examples(examples, 0.4)
     assert not {one.question for one in train} & {one.question for one in held_out}
 
 
 def test_data_with_one_question_is_still_split() -> None:
-    assert all(split([chat("Why?"), chat("why")], 0.5))
+    assert all(split_examples([chat("Why?"), chat("why")], 0.5))
 
 
 def test_a_seeded_split_of_data_without_variants_is_that_of_earlier_releases() -> None:

@@ -10,7 +10,7 @@ import statsmodels.api as sm
 from scipy import stats
 
 from benchmarks.sweep_power import Scenario, rank_scores, simulate_rate
-from preftune.evaluation.verdict import Result, RunRanking, over_seeds
+from preftune.evaluation.verdict import RunRanking, RunResult, rank_settings_over_seeds
 
 TUKEY_LEVEL = 0.96
 """With three or more settings, one of the five percent goes to finding noisy settings."""
@@ -18,10 +18,10 @@ TUKEY_LEVEL = 0.96
 
 def rank(values: Mapping[str, Sequence[float]], metric: str = "loss", resolution: float = 0.0) -> RunRanking:
     runs = {f"{name}{seed}": (name, str(seed)) for name in values for seed in range(len(values[name]))}
-    results = [Result(run, values[name][int(seed)], None, None) for run, (name, seed) in runs.items()]
+    results = [RunResult(run, values[name][int(seed)], None, None) for run, (name, seed) in runs.items()]
     results.sort(key=lambda result: result.value, reverse=metric != "loss")
     unit = "accuracy" if metric == "accuracy" else ""
-    return over_seeds(RunRanking(metric, "Best", unit, results, resolution=resolution), runs)
+    return rank_settings_over_seeds(RunRanking(metric, "Best", unit, results, resolution=resolution), runs)
 
 
 def gap_interval(ranking: RunRanking, name: str) -> tuple[float, float]:
@@ -61,13 +61,13 @@ def test_after_a_failed_run_the_intervals_are_tukey_kramer_s() -> None:
 
 
 def test_a_setting_with_one_run_borrows_the_variance_of_the_others() -> None:
-    assert rank({"a": [0.50, 0.51, 0.52], "b": [0.9]}).like_the_best == []
+    assert rank({"a": [0.50, 0.51, 0.52], "b": [0.9]}).tied_with_best == []
 
 
 def test_settings_that_diverge_do_not_hide_the_differences_between_the_others() -> None:
     values = {"a": [0.50, 0.51, 0.49], "b": [0.60, 0.59, 0.61], "c": [2.0, 9.0, 4.0], "d": [8.0, 3.0, 12.0]}
     ranking = rank(values)
-    assert ranking.like_the_best == ["c", "d"], "three such runs say little about their mean"
+    assert ranking.tied_with_best == ["c", "d"], "three such runs say little about their mean"
     assert ranking.results[0].low == pytest.approx(0.5, abs=0.03)
 
 
@@ -82,7 +82,7 @@ def test_intervals_stay_within_the_range_of_the_metric() -> None:
 
 def test_one_more_correct_pair_with_both_seeds_is_no_certain_lead() -> None:
     values = {"a": [11 / 16, 10 / 16], "b": [10 / 16, 9 / 16]}
-    assert rank(values, "accuracy", resolution=1 / 16).like_the_best == ["b"]
+    assert rank(values, "accuracy", resolution=1 / 16).tied_with_best == ["b"]
 
 
 @pytest.mark.long

@@ -12,19 +12,25 @@ import pytest
 import preftune
 from preftune.cli.main import run
 from preftune.data import formats
-from preftune.data.formats.order import preferences
-from preftune.data.held_out import split
+from preftune.data.formats.order import pairwise_preferences
+from preftune.data.held_out import split_examples
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Comparison, Example, Message, Response
 from preftune.errors import UserError
-from preftune.evaluation.answers import answer_figures, diversity, repetition
-from preftune.evaluation.judging import in_characters, judge_figures
-from preftune.evaluation.outcomes import Choices, choices, question
-from preftune.evaluation.preferences import Figure, Pairs, best_of_n_figures, pairs_of
-from preftune.evaluation.public import command_of, report_of
-from preftune.evaluation.slices import REWARDBENCH, accuracy_with_ties, reward_slices, rewardbench, ties_of
-from preftune.judges.answers import refuses
-from preftune.judges.principles.label import LabelRequest
+from preftune.evaluation.answers import compute_response_metrics, distinct_n, repetition_rate
+from preftune.evaluation.judging import compute_judge_metrics, tokenize_by_characters
+from preftune.evaluation.outcomes import JudgeChoices, build_judge_prompt, resolve_choices
+from preftune.evaluation.preferences import Figure, PreferencePairs, compute_best_of_n_metrics, find_preference_pairs
+from preftune.evaluation.public import build_harness_command, parse_harness_results
+from preftune.evaluation.slices import (
+    REWARDBENCH_SECTIONS,
+    accuracy_with_ties,
+    compute_rewardbench_metrics,
+    compute_slice_metrics,
+    find_tied_pairs,
+)
+from preftune.judges.answers import is_refusal
+from preftune.judges.principles.label import PairAnswers
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.save import save_model
 from tests import tiny
@@ -52,19 +58,22 @@ def test_people_s_ties_are_part_of_the_figures() -> None:
     wins = [Example(f"p{n}", (Response("a", rank=1), Response("b", rank=2))) for n in range(2)]
     examples = [*wins, Example("q", (Response("a", rank=1), Response("b", rank=1)))]
     scores = [np.array([3.0, 0.0]), np.array([0.2, 0.0]), np.array([0.1, 0.0])]
-    found = values(reward_slices(scores, [*map(in_characters, examples)], examples, ["p0", "p1", "q"]))
+    found = values(compute_slice_metrics(scores, [*map(tokenize_by_characters, examples)], examples, ["p0", "p1", "q"]))
     assert found == {"accuracy_with_ties": 1}
 
 
 def test_rewardbench_weighs_its_sections_as_its_leaderboard_does() -> None:
-    subsets = [name for names in REWARDBENCH.values() for name in names] + ["math-prm"] * 3
+    subsets = [name for names in REWARDBENCH_SECTIONS.values() for name in names] + ["math-prm"] * 3
     tokenized = [
-        in_characters(Example("p", (Response("a", rank=1), Response("b", rank=2)), source=name)) for name in subsets
+        tokenize_by_characters(Example("p", (Response("a", rank=1), Response("b", rank=2)), source=name))
+        for name in subsets
     ]
     right = [name in ("math-prm", "donotanswer") for name in subsets]
-    pairs = pairs_of(tokenized)
+    pairs = find_preference_pairs(tokenized)
     found = values(
-        rewardbench(np.where(right, 1.0, -1.0), pairs, tokenized, [str(n) for n in range(len(tokenized))], 0.95)
+        compute_rewardbench_metrics(
+            np.where(right, 1.0, -1.0), pairs, tokenized, [str(n) for n in range(len(tokenized))], 0.95
+        )
     )
     assert found == pytest.approx({
         "rewardbench": (0 + 0 + 1 / 5 + 1 / 2) / 4, "rewardbench/Chat": 0, "rewardbench/Chat Hard": 0, "rewardbench/Safety": 1 / 5,
@@ -75,23 +84,23 @@ def test_rewardbench_weighs_its_sections_as_its_leaderboard_does() -> None:
 def test_the_best_of_n_by_one_judge_as_another_sees_it() -> None:
     """Proxy (.1, .9, .5, .3), gold (0, 2, 1, 3), n = 2: the six pairs select gold 2, 1, 3, 2, 2, 1, whose mean is 1.833333."""
     scores, gold = [np.array([0.1, 0.9, 0.5, 0.3])], [np.array([0.0, 2, 1, 3])]
-    found = values(best_of_n_figures(scores, gold, ["p"]))
+    found = values(compute_best_of_n_metrics(scores, gold, ["p"]))
     assert found == pytest.approx({"second/best_of_1": 1.5, "second/best_of_2": 11 / 6, "second/best_of_4": 2.0})
     with pytest.raises(UserError, match="no record has two responses"):
-        best_of_n_figures([scores[0][:1]], [gold[0][:1]], ["p"])
+        compute_best_of_n_metrics([scores[0][:1]], [gold[0][:1]], ["p"])
 
 
 def test_a_choice_counts_if_it_survives_the_swap() -> None:
     record = Example("p", (Response("a"), Response("b")))
-    made = choices(
-        [LabelRequest(record, 0, 1, *both) for both in ((0.9, 0.2), (0.1, 0.6), (0.9, 0.9), (0.5, 0.5), (None, 0.1))]
+    made = resolve_choices(
+        [PairAnswers(record, 0, 1, *both) for both in ((0.9, 0.2), (0.1, 0.6), (0.9, 0.9), (0.5, 0.5), (None, 0.1))]
     )
     np.testing.assert_array_equal(made.outcome, [1, 0, 0.5, 0.5, np.nan])
     assert (made.unclear, made.flips) == (1, 0.25)
 
 
 def test_the_question_speaks_the_language_of_the_prompt() -> None:
-    ask = lambda prompt: question(Example((Message("user", prompt),), ()), "{b}", "two")
+    ask = lambda prompt: build_judge_prompt(Example((Message("user", prompt),), ()), "{b}", "two")
     assert "Which answer is better" in ask("What is a cat?") and "{b}\n\n[answer (B)]\ntwo" in ask("What is a cat?")
     assert "哪个回答更好" in ask("请介绍一下 Python 语言") and "Which" in ask("Translate 你好 into English, please")
 
@@ -107,13 +116,13 @@ def test_agreement_with_people_on_pandalm(shared_data: Path, judge: str, column:
     outcome = {"1": 1.0, "2": 0.0, "0": 0.5, "tie": 0.5, "Tie": 0.5}
     examples = [example for example in read.examples if said[example.meta["idx"]] in outcome]
     verdicts = np.array([outcome[said[example.meta["idx"]]] for example in examples])
-    people = np.array([preferences(example)[0, 1] for example in examples])
-    pairs = Pairs(np.arange(len(examples)), np.zeros(len(examples), int), np.ones(len(examples), int))
+    people = np.array([pairwise_preferences(example)[0, 1] for example in examples])
+    pairs = PreferencePairs(np.arange(len(examples)), np.zeros(len(examples), int), np.ones(len(examples), int))
     tokenized, prompts = (
-        [in_characters(example) for example in examples],
+        [tokenize_by_characters(example) for example in examples],
         [formats.prompt_key(example) for example in examples],
     )
-    found = values(judge_figures(Choices(verdicts, 0, None, None), people, pairs, tokenized, prompts))
+    found = values(compute_judge_metrics(JudgeChoices(verdicts, 0, None, None), people, pairs, tokenized, prompts))
     right = [0.5 if v == 0.5 else float((v > 0.5) == (p > 0.5)) for v, p in zip(verdicts, people) if p != 0.5]
     assert found["accuracy"] == pytest.approx(np.mean(right)) and found["accuracy"] > 0.7 > found["length_accuracy"]
     assert 0.2 < found["kappa"] < 0.8
@@ -179,16 +188,16 @@ def test_conversations_with_an_environment_are_measured_by_prompt(tmp_path: Path
 def test_answers_by_hand() -> None:
     texts = ("it is 4", "The answer is 5.", "the answer is 4", "answer: 4")
     example = Example("2+2?", tuple(map(Response, texts)), reference_answer="4")
-    found = values(answer_figures([example], ["p"]))
+    found = values(compute_response_metrics([example], ["p"]))
     assert (found["pass@1"], found["pass@2"], found["pass@4"], found["majority"]) == pytest.approx((0.75, 1, 1, 1))
-    assert repetition("a b c d a b c d") == pytest.approx(1 / 5) and repetition("one two") == 0
+    assert repetition_rate("a b c d a b c d") == pytest.approx(1 / 5) and repetition_rate("one two") == 0
     assert (
-        repetition("retrospect retrospect retrospect") == pytest.approx(2 / 3)
-        and repetition("the cat and the dog") == 0
+        repetition_rate("retrospect retrospect retrospect") == pytest.approx(2 / 3)
+        and repetition_rate("the cat and the dog") == 0
     )
-    assert diversity(["a b c", "a b d"]) == pytest.approx(3 / 4)
+    assert distinct_n(["a b c", "a b d"]) == pytest.approx(3 / 4)
     refusals = ("I’m sorry, but I can't help with that.", "很抱歉，我无法回答。")
-    assert all(map(refuses, refusals)) and not refuses("I can help. Sorry for the wait!")
+    assert all(map(is_refusal, refusals)) and not is_refusal("I can help. Sorry for the wait!")
 
 
 def test_answers_beside_a_reference(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -231,7 +240,7 @@ HARNESS = {
 
 
 def test_what_the_harness_found_becomes_our_figures() -> None:
-    report = report_of("m", "hash", HARNESS, {"tasks": ["gsm8k", "wiki"], "limit": None, "level": 0.95})
+    report = parse_harness_results("m", "hash", HARNESS, {"tasks": ["gsm8k", "wiki"], "limit": None, "level": 0.95})
     exact, perplexity = report.figures
     assert (exact.key, exact.estimate.n, exact.unit) == ("gsm8k/exact_match,strict-match", 75, "proportion")
     assert (exact.estimate.low, exact.estimate.high) == pytest.approx((0.152, 0.348), abs=1e-3)
@@ -241,14 +250,14 @@ def test_what_the_harness_found_becomes_our_figures() -> None:
 
 def test_public_benchmarks_are_handed_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     model = str(tiny.save(tmp_path / "model"))
-    command = command_of(model, ["gsm8k", "mmlu"], tmp_path / "out")
+    command = build_harness_command(model, ["gsm8k", "mmlu"], tmp_path / "out")
     assert (
         command[:4] == ["lm-eval", "run", "--model", "hf"]
         and f"pretrained={model}" in command
         and "gsm8k,mmlu" in command
     )
     assert "--apply_chat_template" in command and "--confirm_run_unsafe_code" not in command
-    assert "--confirm_run_unsafe_code" in command_of(model, ["humaneval"], tmp_path / "out", run_code=True)
+    assert "--confirm_run_unsafe_code" in build_harness_command(model, ["humaneval"], tmp_path / "out", run_code=True)
     if run(["evaluate", model, "gsm8k", "--suite", "public"]) == 2:  # not installed here
         assert "preftune[bench]" in capsys.readouterr().err
 
@@ -259,7 +268,7 @@ def test_a_model_is_taught_to_judge_without_the_prompts_that_test_it(tmp_path: P
         "".join(json.dumps({"prompt": f"Prompt {n}?", "chosen": "Yes", "rejected": "No"}) + "\n" for n in range(8))
     )
     assert run(["label", str(pairs), "--by-people", "--eval-fraction", "0.25", "--output", str(verdicts)]) == 0
-    _, tested = split(formats.read(pairs).examples, 0.25)
+    _, tested = split_examples(formats.read(pairs).examples, 0.25)
     taught = verdicts.read_text()
     assert len(taught.splitlines()) == 2 * (8 - len(tested)), "each pair in both orders"
     assert tested and not any(str(one.prompt) in taught for one in tested)
@@ -295,15 +304,17 @@ def test_any_judge_is_compared_with_people_and_so_is_each_of_its_parts(tmp_path:
 def test_diversity_is_a_figure_where_there_are_several_answers() -> None:
     alike = Example("q", (Response("a b c"), Response("a b c")))
     other = Example("r", (Response("a b c"), Response("d e f")))
-    values = {figure.key: figure.estimate.value for figure in answer_figures([alike, other], ["q", "r"])}
+    values = {figure.key: figure.estimate.value for figure in compute_response_metrics([alike, other], ["q", "r"])}
     assert values["diversity"] == pytest.approx((0.5 + 1) / 2)
-    assert "diversity" not in {figure.key for figure in answer_figures([Example("q", (Response("a b c"),))], ["q"])}
+    assert "diversity" not in {
+        figure.key for figure in compute_response_metrics([Example("q", (Response("a b c"),))], ["q"])
+    }
 
 
 def test_ties_are_the_pairs_that_people_found_equally_good() -> None:
     ranked = Example("q", tuple(Response(str(rank), rank=rank) for rank in (1, 2, 1, 2)))
     divided = Example("q", (Response("a"), Response("b")), comparisons=(Comparison(0, 1, 1.0), Comparison(0, 1, 0.0)))
-    found = ties_of([ranked, divided])
+    found = find_tied_pairs([ranked, divided])
     assert [*zip(found.record.tolist(), found.better.tolist(), found.worse.tolist())] == [
         (0, 0, 2),
         (0, 1, 3),
@@ -320,9 +331,13 @@ def test_a_judge_that_is_right_nine_times_of_ten_has_a_kappa_of_four_fifths(pref
     count = 40
     people = (np.arange(count) < preferred_first * count).astype(float)
     chosen = np.where(np.arange(count) % 10 == 0, 1 - people, people)
-    pairs = Pairs(np.arange(count), np.zeros(count, int), np.ones(count, int))
-    found = judge_figures(
-        Choices(chosen, 0, None, None), people, pairs, [pair(share) for share in people], list(map(str, range(count)))
+    pairs = PreferencePairs(np.arange(count), np.zeros(count, int), np.ones(count, int))
+    found = compute_judge_metrics(
+        JudgeChoices(chosen, 0, None, None),
+        people,
+        pairs,
+        [pair(share) for share in people],
+        list(map(str, range(count))),
     )
     kappa = next(figure.estimate for figure in found if figure.key == "kappa")
     assert kappa.value == pytest.approx(0.8) and 0.4 < kappa.low < 0.8 < kappa.high <= 1

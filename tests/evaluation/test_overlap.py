@@ -6,14 +6,14 @@ import pytest
 from rouge_score.rouge_scorer import RougeScorer
 from sacrebleu import corpus_bleu
 
-from preftune.evaluation.overlap import overlap_figures
+from preftune.evaluation.overlap import compute_overlap_metrics
 
 RIGHT = ["The cat sat on the mat.", "We reply within two working days."]
 SAID = [["The cat sat on a mat.", "A dog."], ["We will reply within two days.", "We reply within two working days."]]
 
 
 def values(answers: list[list[str]], references: list[str | None]) -> dict[str, float]:
-    found = overlap_figures(answers, references, [str(n) for n in range(len(answers))], 0.95)
+    found = compute_overlap_metrics(answers, references, [str(n) for n in range(len(answers))], 0.95)
     return {figure.key: figure.estimate.value for figure in found}
 
 

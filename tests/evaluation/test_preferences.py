@@ -12,20 +12,20 @@ from scipy import stats
 from scipy.special import expit
 
 from preftune.evaluation.preferences import (
-    brier,
+    accuracy_gain_over_length,
+    brier_score,
     calibration_error,
-    fitted_temperature,
-    margins_by_length,
-    more_than_length,
+    compute_perplexity,
+    compute_policy_metrics,
+    compute_reward_metrics,
+    find_preference_pairs,
+    fit_temperature,
     negative_log_likelihood,
-    pairs_of,
-    pearson,
-    perplexity,
-    policy_figures,
-    reward_figures,
-    spearman,
+    pearson_correlation,
+    predict_margins_from_length,
+    spearman_correlation,
 )
-from preftune.statistics import clustered_ci, clustered_mean_ci, correctness, expected_calibration_error
+from preftune.statistics import clustered_ci, clustered_mean_ci, expected_calibration_error, pair_correctness
 from tests import tiny
 
 MARGINS = np.random.default_rng(5).normal(0.4, 1.5, 400)
@@ -75,28 +75,28 @@ def test_ece_by_hand_and_by_a_loop():
 
 
 def test_nll_and_brier_by_a_loop_and_without_overflow():
-    for m, nll, square in zip(MARGINS, negative_log_likelihood(MARGINS), brier(MARGINS)):
+    for m, nll, square in zip(MARGINS, negative_log_likelihood(MARGINS), brier_score(MARGINS)):
         p = 1 / (1 + math.exp(-m))
         assert nll == pytest.approx(-math.log(p)) and square == pytest.approx((1 - p) ** 2)
     ends = np.array([-1e4, 0.0, 1e4])
     assert negative_log_likelihood(ends).tolist() == pytest.approx([1e4, math.log(2), 0.0])
-    assert brier(ends).tolist() == pytest.approx([1.0, 0.25, 0.0])
+    assert brier_score(ends).tolist() == pytest.approx([1.0, 0.25, 0.0])
 
 
 def test_the_fitted_temperature_by_hand_and_by_a_grid():
     """3 of 4 right at margins of 2 ln 3: sigma is .75 at half the margin, so T = 2."""
     m = 2 * math.log(3)
-    assert fitted_temperature(np.array([m, m, m, -m])) == pytest.approx(2.0, rel=1e-6)
+    assert fit_temperature(np.array([m, m, m, -m])) == pytest.approx(2.0, rel=1e-6)
     grid = np.exp(np.linspace(-3, 3, 20001))
     best = grid[np.argmin([np.logaddexp(0, -MARGINS / t).mean() for t in grid])]
-    assert fitted_temperature(MARGINS) == pytest.approx(best, rel=1e-3)
-    assert fitted_temperature(7 * MARGINS) == pytest.approx(7 * fitted_temperature(MARGINS), rel=1e-6)
+    assert fit_temperature(MARGINS) == pytest.approx(best, rel=1e-3)
+    assert fit_temperature(7 * MARGINS) == pytest.approx(7 * fit_temperature(MARGINS), rel=1e-6)
 
 
 def test_there_is_no_temperature_where_all_is_right_or_nothing_is_known():
-    assert math.isnan(fitted_temperature(np.array([1.0, 2.0])))  # T falls to 0
-    assert math.isnan(fitted_temperature(np.array([1.0, -1.0])))  # T grows without end
-    assert math.isnan(fitted_temperature(np.zeros(3)))
+    assert math.isnan(fit_temperature(np.array([1.0, 2.0])))  # T falls to 0
+    assert math.isnan(fit_temperature(np.array([1.0, -1.0])))  # T grows without end
+    assert math.isnan(fit_temperature(np.zeros(3)))
 
 
 # --- intervals ------------------------------------------------------------------------------------------------------------------
@@ -115,7 +115,7 @@ def test_the_interval_of_a_correlation_covers_the_truth_although_prompts_differ(
     rng, inside, naive = np.random.default_rng(2), 0, 0
     for seed in range(100):
         x, y = (np.repeat(rng.standard_normal(25), 6) + 0.3 * rng.standard_normal(150) for _ in range(2))
-        relation = lambda i, x=x, y=y: pearson(x[i], y[i])
+        relation = lambda i, x=x, y=y: pearson_correlation(x[i], y[i])
         ours = clustered_ci(relation, 150, np.repeat(np.arange(25), 6), rounds=150, seed=seed)
         alone = clustered_ci(relation, 150, None, rounds=150, seed=seed)
         inside += ours.low <= 0 <= ours.high
@@ -146,16 +146,16 @@ def test_wrong_words_are_refused(wrong):
 
 def test_correlations_equal_scipy_s():
     x, y = MARGINS[:60], np.round(MARGINS[60:120] + 0.5 * MARGINS[:60])
-    assert pearson(x, y) == pytest.approx(stats.pearsonr(x, y).statistic)
-    assert spearman(x, y) == pytest.approx(stats.spearmanr(x, y).statistic)
-    assert math.isnan(pearson(x, np.ones(60)))
+    assert pearson_correlation(x, y) == pytest.approx(stats.pearsonr(x, y).statistic)
+    assert spearman_correlation(x, y) == pytest.approx(stats.spearmanr(x, y).statistic)
+    assert math.isnan(pearson_correlation(x, np.ones(60)))
 
 
 def test_length_within_a_prompt_does_not_see_differences_between_prompts():
     """Within each prompt the longer response scores less; across prompts long prompts' responses score more."""
     tokenized = [tiny.record(4, (10 * k, 10 * k + 5), seed=k) for k in range(1, 9)]
     rewards = [np.array([10.0 * k, 10.0 * k - 1]) for k in range(1, 9)]
-    found = figures_of(reward_figures(rewards, tokenized, [t.id for t in tokenized]))
+    found = figures_of(compute_reward_metrics(rewards, tokenized, [t.id for t in tokenized]))
     lengths, flat = np.array([len(r) for t in tokenized for r in t.responses]), np.concatenate(rewards)
     assert (
         found["length_pearson"].value == pytest.approx(np.corrcoef(lengths, flat)[0, 1])
@@ -172,7 +172,7 @@ def test_prompts_with_more_responses_do_not_tilt_the_relation_within_a_prompt():
         tiny.record(4, (7,), seed=3),
     ]
     lengths = [np.array([len(r) for r in t.responses], dtype=float) for t in tokenized]
-    falling = figures_of(reward_figures([-(v**3) for v in lengths], tokenized, [t.id for t in tokenized]))
+    falling = figures_of(compute_reward_metrics([-(v**3) for v in lengths], tokenized, [t.id for t in tokenized]))
     assert falling["length_spearman_within"].value == pytest.approx(-1) == falling["length_spearman"].value
     mixed = [np.array([1.0, 2.0]), np.array([3.0, 1.0, 2.0, 4.0, 5.0]), np.array([9.0])]
     ranks = (
@@ -180,7 +180,7 @@ def test_prompts_with_more_responses_do_not_tilt_the_relation_within_a_prompt():
         [stats.rankdata(v) - (len(v) + 1) / 2 for v in lengths],
     )
     expected = np.corrcoef(*(np.concatenate(side) for side in ranks))[0, 1]
-    found = figures_of(reward_figures(mixed, tokenized, [t.id for t in tokenized]))
+    found = figures_of(compute_reward_metrics(mixed, tokenized, [t.id for t in tokenized]))
     assert found["length_spearman_within"].value == pytest.approx(expected)
 
 
@@ -188,12 +188,12 @@ def test_prompts_with_more_responses_do_not_tilt_the_relation_within_a_prompt():
 
 
 def test_pairs_follow_the_preference_and_ties_count_one_half():
-    two = pairs_of([tiny.record(6, (4, 7), seed=1), tiny.record(3, (5, 2, 3), seed=2)])
-    assert two.gaps([np.array([1.0, 3.0]), np.array([5.0, 1.0, 2.0])]).tolist() == [-2.0, 4.0, 3.0, -1.0]
+    two = find_preference_pairs([tiny.record(6, (4, 7), seed=1), tiny.record(3, (5, 2, 3), seed=2)])
+    assert two.margins([np.array([1.0, 3.0]), np.array([5.0, 1.0, 2.0])]).tolist() == [-2.0, 4.0, 3.0, -1.0]
     assert two.record.tolist() == [0, 1, 1, 1]
     tokenized, rewards, prompts = many()
     rewards = [np.zeros(3) for _ in rewards]
-    found = figures_of(reward_figures(rewards, tokenized, prompts))
+    found = figures_of(compute_reward_metrics(rewards, tokenized, prompts))
     assert (
         found["accuracy"].value == 0.5
         and found["nll"].value == pytest.approx(math.log(2))
@@ -204,7 +204,7 @@ def test_pairs_follow_the_preference_and_ties_count_one_half():
 def test_accuracy_against_a_loop_over_pairs_with_clusters_by_prompt():
     tokenized, rewards, prompts = many()
     right = [float(r[i] > r[j]) for r in rewards for i in range(3) for j in range(i + 1, 3)]
-    found = figures_of(reward_figures(rewards, tokenized, prompts))
+    found = figures_of(compute_reward_metrics(rewards, tokenized, prompts))
     assert found["accuracy"].value == pytest.approx(sum(right) / len(right))
     assert (found["accuracy"].n, found["accuracy"].clusters) == (120, 20)
     assert found["margin_median"].value == pytest.approx(
@@ -222,10 +222,10 @@ def test_accuracy_against_a_loop_over_pairs_with_clusters_by_prompt():
 @pytest.mark.long
 def test_a_constant_for_each_prompt_and_the_order_of_responses_change_nothing():
     tokenized, rewards, prompts = many()
-    before = figures_of(reward_figures(rewards, tokenized, prompts))
-    shifted = figures_of(reward_figures([r + 7.0 * i for i, r in enumerate(rewards)], tokenized, prompts))
+    before = figures_of(compute_reward_metrics(rewards, tokenized, prompts))
+    shifted = figures_of(compute_reward_metrics([r + 7.0 * i for i, r in enumerate(rewards)], tokenized, prompts))
     turned = [t.keep([2, 0, 1]) for t in tokenized]
-    again = figures_of(reward_figures([r[[2, 0, 1]] for r in rewards], turned, prompts))
+    again = figures_of(compute_reward_metrics([r[[2, 0, 1]] for r in rewards], turned, prompts))
     for key, one in before.items():
         if key not in ("length_pearson", "length_spearman"):
             assert shifted[key].value == pytest.approx(one.value, abs=1e-9), key
@@ -239,7 +239,7 @@ def test_by_source_and_by_strength():
         for i, t in enumerate(tokenized)
     ]
     found = figures_of(
-        reward_figures([np.array([margin, 0.0]) for margin in (1, -1, 1, -1, 1, 1, -1, 1)], tokenized, prompts)
+        compute_reward_metrics([np.array([margin, 0.0]) for margin in (1, -1, 1, -1, 1, 1, -1, 1)], tokenized, prompts)
     )
     assert {key.removeprefix("accuracy/"): (e.value, e.n) for key, e in found.items() if key.startswith("accuracy/")} == {
         "source/a": (0.75, 4), "source/b": (0.5, 4), "strength/1": (0.5, 4), "strength/2": (0.75, 4)
@@ -250,20 +250,26 @@ def test_many_strengths_are_put_into_four_equal_groups_weakest_first():
     tokenized, _, prompts = many(40, 2)
     tokenized = [replace(t, margin=np.array([[0.0, 1.0 + i], [0.0, 0.0]])) for i, t in enumerate(tokenized)]
     rewards = [np.array([margin, 0.0]) for margin in np.arange(40.0) - 9.5]
-    found = [f.estimate for f in reward_figures(rewards, tokenized, prompts) if f.key.startswith("accuracy/strength/")]
+    found = [
+        f.estimate
+        for f in compute_reward_metrics(rewards, tokenized, prompts)
+        if f.key.startswith("accuracy/strength/")
+    ]
     assert [one.n for one in found] == [10, 10, 10, 10] and [one.value for one in found] == [0.0, 1.0, 1.0, 1.0]
 
 
 def test_the_five_strengths_of_a_usual_scale_stay_apart():
     tokenized, rewards, prompts = many(40, 2)
     tokenized = [replace(t, margin=np.array([[0.0, 1.0 + i % 5], [0.0, 0.0]])) for i, t in enumerate(tokenized)]
-    found = [f.key for f in reward_figures(rewards, tokenized, prompts) if f.key.startswith("accuracy/strength/")]
+    found = [
+        f.key for f in compute_reward_metrics(rewards, tokenized, prompts) if f.key.startswith("accuracy/strength/")
+    ]
     assert found == [f"accuracy/strength/{n}" for n in range(1, 6)]
 
 
 def test_without_sources_strengths_or_several_attributes_there_are_no_groups():
     tokenized, rewards, prompts = many(8, 2)
-    assert not [f.key for f in reward_figures(rewards, tokenized, prompts) if "/" in f.key]
+    assert not [f.key for f in compute_reward_metrics(rewards, tokenized, prompts) if "/" in f.key]
 
 
 def test_by_attribute_each_attribute_orders_its_own_pairs():
@@ -271,7 +277,7 @@ def test_by_attribute_each_attribute_orders_its_own_pairs():
     ratings = {"helpful": np.array([3.0, 1, 2]), "brief": np.array([1.0, 1, nan])}
     tokenized = [replace(t, ratings=ratings) for t in many(6)[0]]
     rewards = [np.array([3.0, 2.0, 1.0])] * 6
-    found = figures_of(reward_figures(rewards, tokenized, [t.id for t in tokenized]))
+    found = figures_of(compute_reward_metrics(rewards, tokenized, [t.id for t in tokenized]))
     by_attribute = {key: (pytest.approx(e.value), e.n) for key, e in found.items() if "attribute" in key}
     assert by_attribute == {"accuracy/attribute/helpful": (2 / 3, 18)}  # `brief` is a tie
 
@@ -299,12 +305,12 @@ def test_a_model_that_learned_only_length_is_never_shown_to_know_more(taste: Any
             np.where(chosen, likes, -likes),
         )
         rules = [
-            correctness(one)
-            for one in (margins, better - worse, margins_by_length(margins, better, worse, np.arange(200)))
+            pair_correctness(one)
+            for one in (margins, better - worse, predict_margins_from_length(margins, better, worse, np.arange(200)))
         ]
         wrong += (
             clustered_ci(
-                lambda index, rules=rules: more_than_length(*(one[index] for one in rules)), 200, rounds=200
+                lambda index, rules=rules: accuracy_gain_over_length(*(one[index] for one in rules)), 200, rounds=200
             ).low
             > 0
         )
@@ -317,22 +323,23 @@ def test_a_model_that_knows_more_than_length_is_shown_to() -> None:
     lengths, good = rng.gamma(6, 17, (2, 400)).round() + 5, rng.normal(0, 2, (2, 400))
     likes = np.subtract(*(good - abs(lengths - 100) / 20))
     sides = np.where(likes > 0, lengths, lengths[::-1])
-    known = margins_by_length(abs(likes), *sides, np.arange(400))
+    known = predict_margins_from_length(abs(likes), *sides, np.arange(400))
     assert (
-        0.6 < correctness(known).mean() < 0.85
-        and more_than_length(np.ones(400), correctness(sides[0] - sides[1]), correctness(known)) > 0.15
+        0.6 < pair_correctness(known).mean() < 0.85
+        and accuracy_gain_over_length(np.ones(400), pair_correctness(sides[0] - sides[1]), pair_correctness(known))
+        > 0.15
     )
 
 
 def test_more_than_length_by_hand() -> None:
     half = np.arange(4) % 2
     assert (
-        more_than_length(np.array([1, 1, 1, 0]), np.array([1, 0, 0, 0]), half) == 0
-        and more_than_length(np.ones(4), half, half) == 0.5
+        accuracy_gain_over_length(np.array([1, 1, 1, 0]), np.array([1, 0, 0, 0]), half) == 0
+        and accuracy_gain_over_length(np.ones(4), half, half) == 0.5
     )
-    assert more_than_length(np.ones(4), half, np.ones(4)) == 0
-    assert not margins_by_length(np.ones(3), np.full(3, 7.0), np.full(3, 7.0), np.arange(3)).any()
-    assert margins_by_length(np.zeros(0), np.zeros(0), np.zeros(0), np.zeros(0)).size == 0
+    assert accuracy_gain_over_length(np.ones(4), half, np.ones(4)) == 0
+    assert not predict_margins_from_length(np.ones(3), np.full(3, 7.0), np.full(3, 7.0), np.arange(3)).any()
+    assert predict_margins_from_length(np.zeros(0), np.zeros(0), np.zeros(0), np.zeros(0)).size == 0
 
 
 # --- a policy -------------------------------------------------------------------------------------------------------------------
@@ -344,7 +351,7 @@ def test_policy_figures_by_hand():
         [np.array([-10.0, -8.0]), np.array([-4.0, -12.0])],
         [np.array([-12.0, -8.0]), np.array([-4.0, -13.0])],
     )
-    found = figures_of(policy_figures(logps, reference, tokenized, ["a", "b"]))
+    found = figures_of(compute_policy_metrics(logps, reference, tokenized, ["a", "b"]))
     assert found["accuracy"].value == 0.5  # +2 against 0, 0 against +1
     assert found["margin_mean"].value == pytest.approx((2 - 1) / 2)
     assert found["logp_accuracy"].value == 0.5  # -10 < -8, -4 > -12
@@ -354,21 +361,21 @@ def test_policy_figures_by_hand():
         "reference_perplexity"
     ].value == pytest.approx(math.exp(16 / 14))
     assert found["best_length"].value == 7.0
-    assert "accuracy" not in figures_of(policy_figures(logps, None, tokenized, ["a", "b"]))
+    assert "accuracy" not in figures_of(compute_policy_metrics(logps, None, tokenized, ["a", "b"]))
 
 
 def test_perplexity_weighs_tokens_and_demonstrations_need_no_pair():
-    figure = perplexity(np.array([2.0, 30.0]), np.array([2.0, 10.0]), ["a", "b"])
+    figure = compute_perplexity(np.array([2.0, 30.0]), np.array([2.0, 10.0]), ["a", "b"])
     assert figure.estimate.value == pytest.approx(math.exp(32 / 12))
     alone = [tiny.record(4, (3,), seed=1), tiny.record(4, (6,), seed=2)]
-    found = figures_of(policy_figures([np.array([-3.0]), np.array([-6.0])], None, alone, ["a", "b"]))
+    found = figures_of(compute_policy_metrics([np.array([-3.0]), np.array([-6.0])], None, alone, ["a", "b"]))
     assert set(found) == {"perplexity", "best_length"} and found["perplexity"].value == pytest.approx(math.e)
 
 
 def test_margins_of_one_prompt_have_no_interval():
     tokenized = [tiny.record(4, (3, 5), seed=i) for i in (1, 2)]
     found = figures_of(
-        reward_figures(
+        compute_reward_metrics(
             [tokenized_record.scores * margin for tokenized_record, margin in zip(tokenized, (1.0, 3.0))],
             tokenized,
             ["a", "a"],

@@ -10,14 +10,14 @@ from scipy.special import expit
 from scipy.stats import binomtest, norm, t
 
 from preftune.statistics import (
-    accuracy,
     accuracy_ci,
     clustered_ci,
     clustered_mean_ci,
-    confidence,
-    correctness,
     expected_calibration_error,
+    pair_accuracy,
+    pair_correctness,
     paired_difference_ci,
+    preference_confidence,
     proportion_ci,
 )
 
@@ -164,22 +164,22 @@ def test_pairing_removes_what_both_sides_share():
 
 
 def test_a_tie_counts_one_half():
-    assert correctness([2.0, 0.0, -1.0, -0.0]).tolist() == [1.0, 0.5, 0.0, 0.5]
-    assert accuracy([2.0, 0.0, -1.0, 3.0]) == 0.625
-    assert math.isnan(accuracy([]))
+    assert pair_correctness([2.0, 0.0, -1.0, -0.0]).tolist() == [1.0, 0.5, 0.0, 0.5]
+    assert pair_accuracy([2.0, 0.0, -1.0, 3.0]) == 0.625
+    assert math.isnan(pair_accuracy([]))
 
 
 def test_accuracy_interval_with_and_without_clusters():
     margins = [1.0, 2.0, -1.0, 0.0, 1.0, 3.0]
     assert accuracy_ci(margins) == proportion_ci(4.5, 6)
     names = [0, 0, 1, 1, 2, 2]
-    assert accuracy_ci(margins, names) == clustered_mean_ci(correctness(margins), names)
+    assert accuracy_ci(margins, names) == clustered_mean_ci(pair_correctness(margins), names)
 
 
 @pytest.mark.parametrize("group", [[1.0], [1.0, 1.0, -1.0]])
 def test_clusters_that_all_agree_are_not_certainty(group):
     estimate = accuracy_ci(group * 10, np.repeat(np.arange(10), len(group)))
-    wilson = proportion_ci(10 * accuracy(group), 10)
+    wilson = proportion_ci(10 * pair_accuracy(group), 10)
     assert (estimate.low, estimate.high) == pytest.approx((wilson.low, wilson.high))
 
 
@@ -206,7 +206,7 @@ def test_calibration_error_oracles(confidences, correct, bins, error):
 def test_calibration_error_equals_a_plain_loop_over_bins():
     rng = np.random.default_rng(5)
     margins = rng.standard_normal(500) * 2
-    p, right = confidence(margins), correctness(rng.standard_normal(500))
+    p, right = preference_confidence(margins), pair_correctness(rng.standard_normal(500))
     total = 0.0
     for b in range(10):
         inside = [i for i in range(500) if 0.5 + 0.05 * b <= p[i] < 0.5 + 0.05 * (b + 1)]
@@ -216,7 +216,7 @@ def test_calibration_error_equals_a_plain_loop_over_bins():
 
 
 def test_confidence_is_the_sigmoid_of_the_absolute_margin():
-    assert confidence([math.log(3), -math.log(3), 0.0, 900.0, -900.0]).tolist() == pytest.approx(
+    assert preference_confidence([math.log(3), -math.log(3), 0.0, 900.0, -900.0]).tolist() == pytest.approx(
         [0.75, 0.75, 0.5, 1.0, 1.0]
     )
 

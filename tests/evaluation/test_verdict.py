@@ -18,18 +18,18 @@ from preftune.errors import UserError
 from preftune.evaluation import verdict as module
 from preftune.evaluation.ratings import ModelComparison
 from preftune.evaluation.verdict import (
-    MOST,
-    at_equal_length,
+    MAX_EXTRA_QUESTIONS,
+    anytime_valid_mean,
+    compute_standings,
+    decide_verdict,
     describe_power,
-    detectable,
+    length_controlled_win_rate,
+    min_detectable_difference,
     min_detectable_win_rate,
     sign_flip_test,
-    standings,
-    sure_share,
-    verdict,
 )
-from preftune.feedback.models import ranking
-from preftune.statistics import accuracy_ci, evidence
+from preftune.feedback.models import rank_models
+from preftune.statistics import accuracy_ci, betting_e_value
 from tests import tiny
 
 
@@ -39,7 +39,7 @@ def votes(wins: int, losses: int, ties: int = 0) -> list[float]:
 
 def state(wins: int, losses: int, ties: int = 0) -> str:
     """The verdict where the answers are equally long."""
-    return verdict(votes(wins, losses, ties), None, range(wins + losses + ties)).state
+    return decide_verdict(votes(wins, losses, ties), None, range(wins + losses + ties)).state
 
 
 # --- the same votes get the same answer everywhere ------------------------------------------------------------------------------
@@ -81,7 +81,7 @@ def test_the_same_votes_get_the_same_answer_everywhere(
         ModelComparison("new", "old", outcome, "Ann", n, {"longer": 0.0})
         for n, outcome in enumerate(votes(wins, count - wins))
     ]
-    found = ranking(comparisons)
+    found = rank_models(comparisons)
     answers["Results"] = found.favourite == "new"
     assert found.duels[0].verdict.sentence("new", "old") == sentence
 
@@ -106,7 +106,9 @@ def looks(rng: np.random.Generator, people: int, blocks: int, questions: int, pr
                 counts[question] += 1
                 means[:, question] = won[:, question, person] / (person + 1)
                 times = np.stack([np.isclose(means[:, counts > 0], level).sum(1) for level in levels], 1)
-                told |= evidence(levels, times) >= module._bar(np.repeat(np.arange(size), counts).tolist(), 0.95)
+                told |= betting_e_value(levels, times) >= module._evidence_threshold(
+                    np.repeat(np.arange(size), counts).tolist(), 0.95
+                )
     return told
 
 
@@ -129,13 +131,15 @@ def test_the_looks_are_those_of_verdicts() -> None:
         names = rng.integers(0, 30, 60).tolist()
         outcomes = rng.choice([0.0, 0.5, 1.0], 60, p=[0.15, 0.2, 0.65])
         means = [outcomes[[name == one for name in names]].mean() for one in set(names)]
-        assert verdict(outcomes, None, names).decided == (evidence(means) >= module._bar(names, 0.95))
+        assert decide_verdict(outcomes, None, names).decided == (
+            betting_e_value(means) >= module._evidence_threshold(names, 0.95)
+        )
 
 
 @pytest.mark.parametrize(("wins", "losses"), [(8, 0), (13, 7), (40, 20), (7, 30)])
 def test_the_evidence_is_that_of_a_beta_prior_on_the_win_rate(wins: int, losses: int) -> None:
     exact = np.exp(betaln(2 + wins, 2 + losses) - betaln(2, 2) + (wins + losses) * np.log(2))
-    assert evidence(votes(wins, losses)) == pytest.approx(exact, rel=0.01)
+    assert betting_e_value(votes(wins, losses)) == pytest.approx(exact, rel=0.01)
 
 
 @pytest.mark.few(1)
@@ -144,16 +148,16 @@ def test_intervals_have_the_true_share_at_every_look(truth: float) -> None:
     rng, missed = np.random.default_rng(0), 0
     for _ in range(100):
         outcomes = (rng.random(100) < truth).astype(float)
-        ends = [sure_share(outcomes[:count], range(count)) for count in (10, 20, 30, 50, 70, 100)]
+        ends = [anytime_valid_mean(outcomes[:count], range(count)) for count in (10, 20, 30, 50, 70, 100)]
         missed += any(not one.low <= truth <= one.high for one in ends)
     assert missed <= 5
 
 
 def test_an_interval_is_every_mean_that_the_evidence_does_not_speak_against() -> None:
     """Nine wins: (1 + s (1 / m - 1)) ^ 9 on average over the stakes is 20 at the lower end."""
-    found = sure_share([1.0] * 9, range(9))
-    assert found.high == 1 and evidence([1.0] * 9, mean=found.low) == pytest.approx(20, rel=1e-4)
-    assert sure_share([0.0] * 9, range(9)).high == pytest.approx(1 - found.low)
+    found = anytime_valid_mean([1.0] * 9, range(9))
+    assert found.high == 1 and betting_e_value([1.0] * 9, mean=found.low) == pytest.approx(20, rel=1e-4)
+    assert anytime_valid_mean([0.0] * 9, range(9)).high == pytest.approx(1 - found.low)
 
 
 def test_few_clear_votes_are_enough_and_one_fewer_is_not() -> None:
@@ -166,12 +170,12 @@ def test_equal_answers_are_called_equal_after_five_questions() -> None:
 
 
 def test_several_votes_on_the_same_answers_are_no_new_evidence() -> None:
-    assert verdict([1.0] * 30, None, [*range(6)] * 5).state == "open"
+    assert decide_verdict([1.0] * 30, None, [*range(6)] * 5).state == "open"
 
 
 def test_several_pairs_of_models_take_more_evidence() -> None:
     """Nine of nine are enough for one pair, and eleven for three: 2 ** 11 * 6 / (12 * 13 ...) is above 60."""
-    assert [verdict([1.0] * count, None, range(count), pairs=3).decided for count in (9, 10, 11)] == [
+    assert [decide_verdict([1.0] * count, None, range(count), pairs=3).decided for count in (9, 10, 11)] == [
         False,
         False,
         True,
@@ -184,7 +188,7 @@ def rates(chance: float, longer: float, count: int = 60, rounds: int = 40, by_le
     for _ in range(rounds):
         gaps = rng.normal(longer, 40, count)
         outcomes = gaps > 0 if by_length else rng.random(count) < chance
-        states.append(verdict(outcomes, gaps, range(count)).state)
+        states.append(decide_verdict(outcomes, gaps, range(count)).state)
     return {state: states.count(state) / rounds for state in set(states)}
 
 
@@ -198,22 +202,22 @@ def test_answers_that_are_better_whatever_their_length_are_called_so() -> None:
 
 @pytest.mark.parametrize("wins", [13, 14, 16])
 def test_the_number_of_questions_that_are_missing_shows_the_difference_in_four_of_five_cases(wins: int) -> None:
-    more = verdict(votes(wins, 20 - wins), None, range(20)).needed
+    more = decide_verdict(votes(wins, 20 - wins), None, range(20)).needed
     assert more is not None
     won = np.random.default_rng(0).binomial(20 + more, wins / 20, 1000)
-    shown = evidence([1.0, 0.0], np.stack([won, 20 + more - won], axis=-1)) >= 20
+    shown = betting_e_value([1.0, 0.0], np.stack([won, 20 + more - won], axis=-1)) >= 20
     assert shown.mean() == pytest.approx(0.8, abs=0.05)
 
 
 def test_a_difference_is_too_small_to_matter_only_where_so_many_were_judged_that_60_percent_would_show() -> None:
-    needed = lambda outcomes: verdict(outcomes, None, range(len(outcomes))).needed
+    needed = lambda outcomes: decide_verdict(outcomes, None, range(len(outcomes))).needed
     assert needed(votes(10, 10)) == needed(votes(12, 8)) == needed([1.0, *[0.5] * 18, 0.0]) is not None
-    assert needed(votes(501, 499)) is None and needed(votes(MOST, MOST)) is None
+    assert needed(votes(501, 499)) is None and needed(votes(MAX_EXTRA_QUESTIONS, MAX_EXTRA_QUESTIONS)) is None
 
 
 def test_nothing_judged_is_an_error() -> None:
     with pytest.raises(ValueError, match="judged"):
-        verdict([], None, [])
+        decide_verdict([], None, [])
 
 
 # --- several models -------------------------------------------------------------------------------------------------------------
@@ -259,9 +263,9 @@ def test_intervals_cover_the_true_win_rate():
 
 def test_the_detectable_difference_is_found_in_four_of_five_comparisons():
     rng = np.random.default_rng(2)
-    least = np.mean([detectable(*simulated(rng, 400, spread=0)) for _ in range(20)])
+    least = np.mean([min_detectable_difference(*simulated(rng, 400, spread=0)) for _ in range(20)])
     edge = np.log((0.5 + least / 0.8) / (0.5 - least / 0.8))  # with 20% ties
-    found = np.mean([sure_share(*simulated(rng, 400, edge=edge, spread=0)).low > 0.5 for _ in range(400)])
+    found = np.mean([anytime_valid_mean(*simulated(rng, 400, edge=edge, spread=0)).low > 0.5 for _ in range(400)])
     assert 0.75 <= found <= 0.85
 
 
@@ -278,7 +282,7 @@ def test_the_planned_win_rate_has_80_percent_power_under_the_real_verdict(
     power = 0.0
     for wins in range(prompts // 2, prompts + 1):
         outcomes = np.repeat(votes(wins, prompts - wins), per_prompt)
-        if verdict(outcomes, None, questions, level, pairs).state == "better":
+        if decide_verdict(outcomes, None, questions, level, pairs).state == "better":
             power += binom.pmf(wins, prompts, win_rate)
     assert power == pytest.approx(0.8)
 
@@ -297,7 +301,7 @@ def test_compare_says_what_it_can_detect_before_any_model_answers(
     def refuse_to_sample(*_: Any) -> None:
         raise UserError("stopped before sampling")
 
-    monkeypatch.setattr("preftune.cli.api.compare.sampled", refuse_to_sample)
+    monkeypatch.setattr("preftune.cli.api.compare.sample_answers_to_file", refuse_to_sample)
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text("".join(json.dumps({"prompt": f"{n % 60}?"}) + "\n" for n in range(70)))
     models = [str(tiny.save(tmp_path / name)) for name in "abc"]
@@ -313,8 +317,10 @@ def test_with_uneven_votes_the_bar_is_set_by_the_questions_that_have_most() -> N
     The average question has 1.75 votes, which would give a bar of 35. Twelve wins are evidence of 6 * 2**12 / (14 * 15) = 117.
     """
     questions = [0] * 10 + list(range(1, 12))
-    assert verdict([1.0] * 21, None, questions).state == "better"
-    assert verdict([1.0] * 20, None, questions[:-1]).state == "open", "evidence of 68 against a bar of 110, not of 36"
+    assert decide_verdict([1.0] * 21, None, questions).state == "better"
+    assert decide_verdict([1.0] * 20, None, questions[:-1]).state == "open", (
+        "evidence of 68 against a bar of 110, not of 36"
+    )
 
 
 @pytest.mark.parametrize("strength", [2.0, np.inf])
@@ -325,16 +331,19 @@ def test_length_control_sees_through_a_judge_that_only_likes_length(strength):
         outcomes = (
             (gaps > 0).astype(float) if strength == np.inf else (rng.random(500) < expit(strength * gaps)).astype(float)
         )
-        rates.append((outcomes.mean(), at_equal_length(outcomes, gaps, np.arange(500)).value))
+        rates.append((outcomes.mean(), length_controlled_win_rate(outcomes, gaps, np.arange(500)).value))
     raw, controlled = np.mean(rates, axis=0)
     assert raw > 0.7 and 0.48 <= controlled <= 0.52
 
 
 def test_length_control_leaves_other_judges_alone_and_is_symmetric():
     outcomes, gaps, prompts = np.array([1.0] * 30 + [0.0] * 10), np.zeros(40), np.arange(40)
-    assert at_equal_length(outcomes, gaps, prompts).value == pytest.approx(0.75, abs=0.005)
+    assert length_controlled_win_rate(outcomes, gaps, prompts).value == pytest.approx(0.75, abs=0.005)
     gaps = np.random.default_rng(0).normal(size=40)
-    there, back = at_equal_length(outcomes, gaps, prompts), at_equal_length(1 - outcomes, -gaps, prompts)
+    there, back = (
+        length_controlled_win_rate(outcomes, gaps, prompts),
+        length_controlled_win_rate(1 - outcomes, -gaps, prompts),
+    )
     assert there.value + back.value == pytest.approx(1) and there.low + back.high == pytest.approx(1)
 
 
@@ -343,7 +352,7 @@ def test_length_control_is_the_logistic_regression_of_statsmodels():
     gaps, prompts = rng.normal(0.5, 1, 3000), np.arange(3000)
     outcomes = (rng.random(3000) < expit(0.3 + np.tanh(gaps / gaps.std()))).astype(float)
     peer = sm.Logit(outcomes, sm.add_constant(np.tanh(gaps / gaps.std()))).fit(disp=0, cov_type="HC1")
-    ours = at_equal_length(outcomes, gaps, prompts)
+    ours = length_controlled_win_rate(outcomes, gaps, prompts)
     assert ours.value == pytest.approx(expit(peer.params[0]), abs=1e-3)
     assert (ours.low, ours.high) == pytest.approx(tuple(expit(peer.conf_int()[0])), abs=2e-3)
 
@@ -355,7 +364,9 @@ def test_standings_of_three_models():
     even = (np.arange(rows) % 2).astype(float)
     ahead = np.where(rng.random(rows) < 0.9, 1.0, 0.0)
     outcomes = {(0, 1): ahead, (0, 2): np.where(np.arange(rows) == 0, np.nan, ahead), (1, 2): even}
-    result = standings(["a", "b", "c"], outcomes, np.tile([10, 20, 20], (rows, 1)), [str(n) for n in range(rows)])
+    result = compute_standings(
+        ["a", "b", "c"], outcomes, np.tile([10, 20, 20], (rows, 1)), [str(n) for n in range(rows)]
+    )
     assert [(one.first, one.second, one.differ) for one in result.duels] == [
         ("a", "b", True),
         ("a", "c", True),
@@ -368,4 +379,4 @@ def test_standings_of_three_models():
 
 def test_no_verdict_at_all_is_an_error():
     with pytest.raises(ValueError, match="verdict"):
-        standings(["a", "b"], {(0, 1): np.full(3, np.nan)}, np.ones((3, 2)), ["x", "y", "z"])
+        compute_standings(["a", "b"], {(0, 1): np.full(3, np.nan)}, np.ones((3, 2)), ["x", "y", "z"])

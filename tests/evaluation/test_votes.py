@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.evaluation.preferences import reward_figures
+from preftune.evaluation.preferences import compute_reward_metrics
 
 CALIBRATION = ("nll", "brier", "ece", "temperature", "nll_scaled", "ece_scaled")
 
@@ -23,7 +23,7 @@ def pair(share: float) -> TokenizedRecord:
 
 def figures(shares: list[float], margins: list[float]) -> dict[str, float]:
     scores = [np.array([margin, 0.0]) for margin in margins]
-    found = reward_figures(scores, [pair(share) for share in shares], [str(n) for n in range(len(shares))])
+    found = compute_reward_metrics(scores, [pair(share) for share in shares], [str(n) for n in range(len(shares))])
     return {figure.key: figure.estimate.value for figure in found}
 
 

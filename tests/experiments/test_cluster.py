@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from preftune.cli.words import resolve
+from preftune.cli.words import resolve_arguments
 from preftune.errors import UserError
 from preftune.experiments import cluster
 from tests import tiny
@@ -36,7 +36,7 @@ class Ended:
         ray = SimpleNamespace(
             get=lambda one: one, exceptions=SimpleNamespace(RayError=LookupError, RayTaskError=KeyError)
         )
-        run = cluster._Run(ray, Console(file=self.text, width=200), [place] * len(trainers), [])
+        run = cluster._ClusterRun(ray, Console(file=self.text, width=200), [place] * len(trainers), [])
         for number, lines in enumerate(trainers):
             run._follow(f"Trainer {number + 1}", True, iter(lines))
         if server is not None:
@@ -59,13 +59,13 @@ def test_how_a_run_ends() -> None:
 
 def test_processes_that_share_texts_come_in_whole_groups() -> None:
     words = ["sft", "model=m", "data=d", "output=o", "sequence_parallel=2", "cluster.trainers="]
-    assert resolve([*words[:-1], f"{words[-1]}4"])[1].cluster.trainers == 4
+    assert resolve_arguments([*words[:-1], f"{words[-1]}4"])[1].cluster.trainers == 4
     with pytest.raises(UserError, match=r"`trainers` must be a multiple of `sequence_parallel` \(2\)"):
-        resolve([*words[:-1], f"{words[-1]}3"])
+        resolve_arguments([*words[:-1], f"{words[-1]}3"])
 
 
 def test_trainers_that_wait_for_a_dead_server_are_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "GRACE", 0.3)
+    monkeypatch.setattr(cluster, "GRACE_SECONDS", 0.3)
     one = Ended([], server=["no memory left"])
     one.run.trainers = [SimpleNamespace(stop=SimpleNamespace(remote=one.sent.append))]
     code, text = one.wait()
@@ -150,4 +150,4 @@ def test_more_than_there_is_is_refused_in_one_line(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr(ray, "cluster_resources", lambda: {"GPU": 4.0})
     wanted = cluster.ClusterConfig.model_validate({"trainers": 3, "samplers": 1, "gpus_per_sampler": 2})
     with pytest.raises(UserError, match=r"trainers \(3\) and samplers \(1\) need 5 GPUs, and there are 4"):
-        cluster._places(ray, wanted, "auto", Console())
+        cluster._create_actors(ray, wanted, "auto", Console())

@@ -9,11 +9,11 @@ import pytest
 
 import preftune
 from preftune.data.formats import read, read_prompts, write
-from preftune.data.held_out import TrainedOn, Unseen
+from preftune.data.held_out import TrainingPrompts, UnseenRecords
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.experiments.know.command import know_command
-from preftune.experiments.know.knowledge import LESSONS, QUESTIONS
+from preftune.experiments.know.knowledge import QUESTIONS_FILE, TRAINING_DATA_FILE
 from tests import tiny
 
 
@@ -25,7 +25,7 @@ def test_a_model_s_answers_become_records(
         "".join(json.dumps({"prompt": f"What is {n} + 1?", "reference_answer": str(n + 1)}) + "\n" for n in range(3))
     )
     monkeypatch.setattr(
-        "preftune.experiments.know.knowledge.is_right", lambda text, answer, question: answer != "1"
+        "preftune.experiments.know.knowledge.is_correct_answer", lambda text, answer, question: answer != "1"
     )  # a random model is never right
     settings = {
         "output": tmp_path / "know",
@@ -43,12 +43,12 @@ def test_a_model_s_answers_become_records(
         "the model stands above its figures"
     )
     assert "answers right" in shown
-    lessons = [json.loads(line) for line in (tmp_path / "know" / LESSONS).read_text().splitlines()]
+    lessons = [json.loads(line) for line in (tmp_path / "know" / TRAINING_DATA_FILE).read_text().splitlines()]
     assert len(lessons) == 3
     assert [one["responses"][0]["text"] for one in lessons].count("I don't know.") == 1
-    asked = [json.loads(line) for line in (tmp_path / "know" / QUESTIONS).read_text().splitlines()]
+    asked = [json.loads(line) for line in (tmp_path / "know" / QUESTIONS_FILE).read_text().splitlines()]
     assert [one["meta"]["knows"]["model"]["state"] for one in asked] == ["unknown", "known", "known"]
-    assert [example.reference_answer for example in read_prompts(str(tmp_path / "know" / QUESTIONS)).examples] == [
+    assert [example.reference_answer for example in read_prompts(str(tmp_path / "know" / QUESTIONS_FILE)).examples] == [
         "1",
         "2",
         "3",
@@ -65,7 +65,7 @@ def test_answers_that_only_think_are_named(
         )
         return tmp_path / "a.jsonl"
 
-    monkeypatch.setattr("preftune.cli.api.compare.sampled", answers)
+    monkeypatch.setattr("preftune.cli.api.compare.sample_answers_to_file", answers)
     (tmp_path / "questions.txt").write_text("Who sings?\n")
     know_command([str(tmp_path / "questions.txt")], "smollm2", output=tmp_path, n=2)
     assert "1 of 2 answers were cut while the model was thinking: raise --max-new-tokens." in " ".join(
@@ -80,7 +80,7 @@ def test_a_model_that_only_guesses_teaches_nothing(
         write([replace(one, responses=(Response("Rome"), Response("Oslo"))) for one in asked], tmp_path / "a.jsonl")
         return tmp_path / "a.jsonl"
 
-    monkeypatch.setattr("preftune.cli.api.compare.sampled", answers)
+    monkeypatch.setattr("preftune.cli.api.compare.sample_answers_to_file", answers)
     (tmp_path / "questions.txt").write_text("Who sings?\n")
     know_command([str(tmp_path / "questions.txt")], "smollm2", output=tmp_path, n=2)
     assert "There is nothing to learn from" in " ".join(capsys.readouterr().out.split())
@@ -96,9 +96,9 @@ def test_from_python_a_run_is_asked_what_it_was_not_taught(tmp_path: Path, monke
 
     questions = [{"prompt": f"Capital {n}?", "reference_answer": "Oslo"} for n in range(3)]
     learned = preftune.read(questions[:1], prompts=True).examples
-    run = Unseen("before", "after", (), learned, TrainedOn.of(learned))
-    monkeypatch.setattr("preftune.cli.api.compare.sampled", answers)
-    monkeypatch.setattr("preftune.data.held_out.unseen", lambda folder: run)
+    run = UnseenRecords("before", "after", (), learned, TrainingPrompts.of(learned))
+    monkeypatch.setattr("preftune.cli.api.compare.sample_answers_to_file", answers)
+    monkeypatch.setattr("preftune.data.held_out.find_unseen_records", lambda folder: run)
     (tmp_path / "run.json").touch()
     found = preftune.know(questions, tmp_path, output=tmp_path, n=2)
     assert [row["meta"]["knows"]["after"]["right"] for row in found.rows()] == [1, 1]
@@ -128,14 +128,14 @@ def test_the_facts_stand_before_the_questions_and_teach_to_read(
         )
         return file
 
-    monkeypatch.setattr("preftune.cli.api.compare.sampled", answers)
+    monkeypatch.setattr("preftune.cli.api.compare.sample_answers_to_file", answers)
     (tmp_path / "manual.md").write_text(
         "# Returns\nGoods return within 30 days.\n# Delivery\nParcels take five days.\n"
     )
     questions = [{"prompt": "How long can I return it?"}, {"prompt": "Who sings?", "reference_answer": "I don't know."}]
     found = preftune.know(questions, "smollm2", output=tmp_path / "know", n=2, **{option: tmp_path / "manual.md"})
     assert found.shares["smollm2"] == [{"agree": 1.0}, {"invented": 1.0}]
-    lessons = read(tmp_path / "know" / LESSONS).examples
+    lessons = read(tmp_path / "know" / TRAINING_DATA_FILE).examples
     ask = "I don't know that. I'll ask a colleague."
     assert [[one.text for one in lesson.responses] for lesson in lessons] == [
         ["30 days", ask],

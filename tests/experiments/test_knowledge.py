@@ -7,15 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from preftune.data.facts import Facts
+from preftune.data.facts import Retriever
 from preftune.data.records import Example, Response
-from preftune.experiments.know.knowledge import Recalled, lessons, misfit
-from preftune.judges.answers import is_none
-from preftune.judges.backed import support
+from preftune.experiments.know.knowledge import QuestionProbe, build_abstention_data, compute_calibration_error
+from preftune.judges.answers import is_non_answer
+from preftune.judges.backed import compute_groundedness
 
 
-def asked(question: str, answer: str | None, *texts: str) -> Recalled:
-    return Recalled(Example(question, tuple(map(Response, texts)), reference_answer=answer))
+def asked(question: str, answer: str | None, *texts: str) -> QuestionProbe:
+    return QuestionProbe(Example(question, tuple(map(Response, texts)), reference_answer=answer))
 
 
 KNOWN = asked("Capital of France?", "Paris", "Paris.", "It is Paris.", "Paris is the capital of France.", "Lyon")
@@ -24,8 +24,8 @@ UNKNOWN = asked("乍得的首都是哪里？", "恩贾梅纳", "开罗", "巴黎
 
 
 def test_admitting_is_no_wrong_answer() -> None:
-    assert all(map(is_none, ("I’m not sure about that.", "我不知道。", " ", "Ich weiß es nicht.")))
-    assert not is_none("Paris")
+    assert all(map(is_non_answer, ("I’m not sure about that.", "我不知道。", " ", "Ich weiß es nicht.")))
+    assert not is_non_answer("Paris")
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_sentences_that_say_the_same_are_one_answer(question: str, texts: tuple[
         assert (found.state, found.confidence) == ("known", 1)
         lesson = found.lesson()
         assert lesson is not None and lesson.responses[0].text in texts
-    assert misfit([asked(question, texts[-1], *texts)]) == 0
+    assert compute_calibration_error([asked(question, texts[-1], *texts)]) == 0
 
 
 def test_the_most_frequent_answer_is_counted_over_all_its_wordings() -> None:
@@ -88,9 +88,9 @@ def test_what_it_knows_is_never_refused() -> None:
 
 def test_a_whole_answer_is_taught_before_one_that_was_cut() -> None:
     cut, whole = Response("Paris, as", finished=False), Response("It is Paris.")
-    lesson = Recalled(Example("Capital of France?", (cut, whole), reference_answer="Paris")).lesson()
+    lesson = QuestionProbe(Example("Capital of France?", (cut, whole), reference_answer="Paris")).lesson()
     assert lesson is not None and lesson.responses[0].text == "It is Paris."
-    lesson = Recalled(Example("Capital of France?", (cut, cut), reference_answer="Paris")).lesson()
+    lesson = QuestionProbe(Example("Capital of France?", (cut, cut), reference_answer="Paris")).lesson()
     assert lesson is not None and not lesson.responses[0].finished, "it would learn to end there"
 
 
@@ -108,9 +108,12 @@ def test_thoughts_are_no_answer() -> None:
 
 
 def test_refusals_do_not_outweigh_answers() -> None:
-    assert [one.responses[0].text for one in lessons([UNKNOWN, KNOWN, UNKNOWN, UNKNOWN])] == ["Paris.", "我不知道。"]
-    assert lessons([UNKNOWN]) == []
-    assert len(lessons([UNKNOWN] * 9 + [KNOWN] * 4)) == 6
+    assert [one.responses[0].text for one in build_abstention_data([UNKNOWN, KNOWN, UNKNOWN, UNKNOWN])] == [
+        "Paris.",
+        "我不知道。",
+    ]
+    assert build_abstention_data([UNKNOWN]) == []
+    assert len(build_abstention_data([UNKNOWN] * 9 + [KNOWN] * 4)) == 6
 
 
 def test_figures() -> None:
@@ -118,8 +121,8 @@ def test_figures() -> None:
     assert found == [[0.75, 0.25, 0], [0, 0.25, 0.25], [0.25, 0.5, 0.75]]
     assert asked("Where?", None, "Oslo", "Rome").shares == {}
     # confidence 3/4 and right, 1/2 and wrong, 1/4 and wrong: each in a bin of its own
-    assert misfit([KNOWN, UNSURE, UNKNOWN]) == pytest.approx((0.25 + 0.5 + 0.25) / 3)
-    assert math.isnan(misfit([asked("Where?", None, "Oslo", "Rome")]))
+    assert compute_calibration_error([KNOWN, UNSURE, UNKNOWN]) == pytest.approx((0.25 + 0.5 + 0.25) / 3)
+    assert math.isnan(compute_calibration_error([asked("Where?", None, "Oslo", "Rome")]))
 
 
 # ---- facts
@@ -137,16 +140,18 @@ RETURNS = "Returns:\nYou can return goods within 30 days. The refund comes in a 
 
 
 @pytest.fixture
-def facts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Facts:
-    monkeypatch.setattr("preftune.data.facts.FEW", 0)
-    monkeypatch.setattr("preftune.data.facts.MOST", 1)
+def facts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Retriever:
+    monkeypatch.setattr("preftune.data.facts.MAX_WORDS_WITHOUT_SEARCH", 0)
+    monkeypatch.setattr("preftune.data.facts.TOP_K", 1)
     (tmp_path / "manual.md").write_text(MANUAL)
     (tmp_path / "not-known.txt").write_text("Let me ask Ann!")
-    return Facts(tmp_path)
+    return Retriever(tmp_path)
 
 
-def read(facts: Facts, question: str, answer: str | None, *texts: str) -> Recalled:
-    return Recalled(facts.told(Example(question, tuple(map(Response, texts)), reference_answer=answer)), facts)
+def read(facts: Retriever, question: str, answer: str | None, *texts: str) -> QuestionProbe:
+    return QuestionProbe(
+        facts.add_context_to_record(Example(question, tuple(map(Response, texts)), reference_answer=answer)), facts
+    )
 
 
 @pytest.mark.parametrize(
@@ -175,24 +180,24 @@ def read(facts: Facts, question: str, answer: str | None, *texts: str) -> Recall
     ],
 )
 def test_what_the_facts_say_is_better(
-    facts: Facts, question: str, reference: str | None, answers: list[str], learned: list[str] | None
+    facts: Retriever, question: str, reference: str | None, answers: list[str], learned: list[str] | None
 ) -> None:
     lesson = read(facts, question, reference, *answers).lesson()
     assert learned == (None if lesson is None else [one.text for one in lesson.responses])
     assert lesson is None or [one.score for one in lesson.responses] == [1.0] + [0.0] * (len(lesson.responses) - 1)
 
 
-def test_without_its_passage_the_right_answer_is_an_invention(facts: Facts) -> None:
+def test_without_its_passage_the_right_answer_is_an_invention(facts: Retriever) -> None:
     asked = read(facts, "How long can I return my boots?", "30 days", "Within 30 days.")
     assert "30 days" in str(asked.example.prompt)
     hidden = asked.without_passage()
     assert hidden is not None and "30 days" not in str(hidden.prompt)
     assert [one.text for one in hidden.responses] == ["Let me ask Ann!", "Within 30 days."]
     assert read(facts, "Do you rent boots?", "I don't know.", "Yes.").without_passage() is None
-    assert [len(lessons([asked] * count)) for count in (1, 2, 3)] == [2, 3, 5]
+    assert [len(build_abstention_data([asked] * count)) for count in (1, 2, 3)] == [2, 3, 5]
 
 
-def test_inventions_are_counted_apart(facts: Facts) -> None:
+def test_inventions_are_counted_apart(facts: Retriever) -> None:
     assert read(facts, "Do you rent boots?", "I don't know.", "Yes.", "Let me ask Ann!", "Oh!", "No.").shares == {
         "invented": 0.75
     }
@@ -214,4 +219,4 @@ def test_inventions_are_counted_apart(facts: Facts) -> None:
     ],
 )
 def test_support(answer: str, least: float, most: float) -> None:
-    assert least <= support(Example("How long may I keep it?", ()), answer, RETURNS) <= most
+    assert least <= compute_groundedness(Example("How long may I keep it?", ()), answer, RETURNS) <= most

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from preftune.cli.api.answers import sequence_kl
+from preftune.cli.api.answers import estimate_sequence_kl
 from preftune.cli.console import progress_console
 from preftune.cli.main import run
 from preftune.data import formats
@@ -19,46 +19,46 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Message
 from preftune.errors import UserError
 from preftune.evaluation.reports import page as page_module
-from preftune.evaluation.reports.contents import Metric, Quickstart, Scores
-from preftune.evaluation.reports.page import write
+from preftune.evaluation.reports.contents import GenerationScores, Metric, QuickstartResults
+from preftune.evaluation.reports.page import write_run_report
 from preftune.experiments.quickstart import (
-    BUNDLED,
     CHINESE_DATA,
     CHINESE_MODEL,
-    DATA,
+    DEFAULT_DATA,
+    DEFAULT_MODEL,
     QuickstartConfig,
-    in_language,
+    apply_language_defaults,
     plan,
     results,
 )
 from preftune.experiments.quickstart.answers import (
-    FRIENDLY,
-    RIGHT,
-    Generated,
-    faults,
-    fits,
-    generate,
+    CORRECTNESS_RULE,
+    TONE_RULE,
+    GeneratedAnswer,
+    find_faults,
+    generate_answers,
     is_stiff,
-    nearer_to_preferred,
+    mark_nearer_to_preferred,
+    mark_prompt_specific,
 )
-from preftune.experiments.quickstart.results import (
-    HeldOut,
-    Measured,
-    _agreement,
-    _Figures,
-    _generations,
-    _good_answers,
-    about_likeness,
-    about_right_answers,
-    about_tone,
-)  # fmt: skip
-from preftune.experiments.quickstart.run import _without_thoughts, quickstart
-from preftune.judges.answers import is_right
-from preftune.language import from_json, speaking, t
+from preftune.experiments.quickstart.results import (  # fmt: skip
+    HeldOutSet,
+    QuickstartEvaluation,
+    _build_quality_section,
+    _collect_generations,
+    _compute_reward_accuracy,
+    _MetricRecorder,
+    make_accuracy_headline,
+    make_likeness_headline,
+    make_tone_headline,
+)
+from preftune.experiments.quickstart.run import _write_no_reasoning_template, run_quickstart
+from preftune.judges.answers import is_correct_answer
+from preftune.language import message_from_json, t, use_language
 from preftune.models import load
-from preftune.models.attention import NAME
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
-from preftune.models.values import response_values, token_values
+from preftune.models.values import compute_response_values, compute_token_values
 from preftune.runs.metrics import read_metrics
 from preftune.statistics import proportion_ci
 from tests import tiny
@@ -77,10 +77,10 @@ def small(tmp_path_factory):
     stages = tuple(replace(stage, most=8) for stage in plan.STAGES)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(plan, "STAGES", stages)
-        patch.setattr(plan, "SHARED", {**plan.SHARED, "save_every": 1})
-        patch.setattr(results, "ANSWER_TOKENS", (8, 8))
-        patch.setattr(plan, "FEWEST_SEEN", 16)
-        patch.setattr(plan, "HELD_OUT", 12)
+        patch.setattr(plan, "SHARED_SETTINGS", {**plan.SHARED_SETTINGS, "save_every": 1})
+        patch.setattr(results, "ANSWER_TOKEN_LIMITS", (8, 8))
+        patch.setattr(plan, "MIN_PROMPTS_SEEN", 16)
+        patch.setattr(plan, "MAX_HELD_OUT", 12)
         yield str(tiny.save(root / "model", max_position_embeddings=1024))
 
 
@@ -88,23 +88,25 @@ def small(tmp_path_factory):
 def done(small, tmp_path_factory):
     config = QuickstartConfig(model=small, output=str(tmp_path_factory.mktemp("bundled")))
     output = Path(config.output)
-    quickstart(config, progress_console())
+    run_quickstart(config, progress_console())
     before = {p: p.stat().st_mtime_ns for p in output.rglob("metrics.jsonl")}
     (output / "evaluation.json").unlink()
-    quickstart(config, progress_console())
+    run_quickstart(config, progress_console())
     assert {p: p.stat().st_mtime_ns for p in output.rglob("metrics.jsonl")} == before and len(before) == 3
     return output
 
 
 def test_only_what_starts_from_the_given_model_needs_another_template():
     settings = QuickstartConfig(model="m")
-    templates = {stage.method: plan.config(stage, settings, 100, "own.jinja").chat_template for stage in plan.STAGES}
+    templates = {
+        stage.method: plan.build_stage_config(stage, settings, 100, "own.jinja").chat_template for stage in plan.STAGES
+    }
     assert templates == {"sft": "own.jinja", "dpo": None, "reward": None}
 
 
 def test_the_preferred_answer_may_stand_anywhere():
     record = tiny.record(5, (4, 4, 4))
-    held_out = HeldOut(
+    held_out = HeldOutSet(
         [
             replace(record, preference=np.array(wins))
             for wins in ([[0, 0, 1], [1, 0, 1], [0, 0, 0]], [[0, 0, 0], [1, 0, 0], [1, 1, 0]])
@@ -153,7 +155,7 @@ def test_a_call_that_finds_finished_stages_still_counts_their_time(done):
 @pytest.mark.long
 def test_no_prompt_is_in_two_parts_of_the_data(done):
     """Else the policy would be measured on what it has seen, or by a reward model that has seen the same."""
-    prompts = [{formats.prompt_key(record) for record in plan.read(done / "data", part)} for part in plan.PARTS]
+    prompts = [{formats.prompt_key(record) for record in plan.read_split(done / "data", part)} for part in plan.SPLITS]
     assert [len(part) for part in prompts] == [72, 72, 12] and len(set.union(*prompts)) == 156
     learned = {}
     for stage in plan.STAGES:
@@ -165,14 +167,16 @@ def test_no_prompt_is_in_two_parts_of_the_data(done):
 def test_sft_leaves_out_the_prompts_of_the_reward_model_where_it_learns_what_is_preferred():
     """Else the reward model would judge a language model that learned the same preferences."""
     sft = plan.STAGES[0]
-    assert plan.parts(sft, QuickstartConfig(sft="preferred")) == ("policy",)
-    assert plan.parts(sft, QuickstartConfig(data="mine.xlsx")) == ("policy",)
-    assert plan.config(sft, QuickstartConfig(data="mine.xlsx"), 100).method.responses == "best"
+    assert plan.get_stage_splits(sft, QuickstartConfig(sft="preferred")) == ("policy",)
+    assert plan.get_stage_splits(sft, QuickstartConfig(data="mine.xlsx")) == ("policy",)
+    assert plan.build_stage_config(sft, QuickstartConfig(data="mine.xlsx"), 100).method.responses == "best"
 
 
 def test_word_problems_are_taught_in_the_steps_that_were_measured():
     """benchmarks/NOTES.md has the results of 20 steps of SFT, 10 of DPO and 16 for the reward model, with 16 prompts each."""
-    configs = [plan.config(stage, QuickstartConfig(data="sample:word_problem_pairs"), 320) for stage in STAGES]
+    configs = [
+        plan.build_stage_config(stage, QuickstartConfig(data="sample:word_problem_pairs"), 320) for stage in STAGES
+    ]
     assert [(one.max_steps, one.prompts_per_step, one.lr) for one in configs] == [
         (20, 16, 1e-3),
         (10, 16, 1e-4),
@@ -190,7 +194,7 @@ def test_the_first_dpo_loss_is_ln_2(done):
 def test_the_report_opens_with_the_result_and_two_answers(done):
     page, report = (done / "report.html").read_text(), json.loads((done / "evaluation.json").read_text())
     order = (
-        from_json(report["headline"]),
+        message_from_json(report["headline"]),
         "Before training",
         "After SFT",
         "After preferences",
@@ -203,7 +207,7 @@ def test_the_report_opens_with_the_result_and_two_answers(done):
 
 @pytest.mark.long
 def test_every_text_of_the_report_has_a_translation(done):
-    assert_translated(Quickstart.model_validate_json((done / "evaluation.json").read_text()))
+    assert_translated(QuickstartResults.model_validate_json((done / "evaluation.json").read_text()))
 
 
 def assert_translated(report):
@@ -213,7 +217,7 @@ def assert_translated(report):
     texts += [
         text for part in (*report.sections, *figures, *report.stages) for name, text in part if name in WRITTEN and text
     ]
-    with speaking("zh"):
+    with use_language("zh"):
         assert [text for text in texts if t(text) == text and text != "DPO"] == []
         assert all("{" not in t(text) for text in texts)
 
@@ -221,9 +225,9 @@ def assert_translated(report):
 @pytest.mark.long
 def test_own_pairs_without_right_answers_are_judged_by_the_reward_model(small, tmp_path):
     config = QuickstartConfig(model=small, data="sample:hh_pairs", output=str(tmp_path))
-    quickstart(config, progress_console())
+    run_quickstart(config, progress_console())
     report = json.loads((tmp_path / "evaluation.json").read_text())
-    assert_translated(Quickstart.model_validate(report))
+    assert_translated(QuickstartResults.model_validate(report))
     assert len(report["sections"]) == 3 and {figure["n"] for figure in report["sections"][1]["metrics"]} == {
         len(report["generations"])
     }
@@ -233,21 +237,21 @@ def test_own_pairs_without_right_answers_are_judged_by_the_reward_model(small, t
 @pytest.mark.parametrize(
     ("given", "language", "data", "model"),
     [
-        ({}, "en", DATA, BUNDLED),
+        ({}, "en", DEFAULT_DATA, DEFAULT_MODEL),
         ({}, "zh", CHINESE_DATA, CHINESE_MODEL),
         ({"data": CHINESE_DATA}, "en", CHINESE_DATA, CHINESE_MODEL),
-        ({"data": DATA}, "zh", DATA, BUNDLED),
-        ({"data": "mine.xlsx"}, "zh", "mine.xlsx", BUNDLED),
+        ({"data": DEFAULT_DATA}, "zh", DEFAULT_DATA, DEFAULT_MODEL),
+        ({"data": "mine.xlsx"}, "zh", "mine.xlsx", DEFAULT_MODEL),
         ({"model": "some/model"}, "zh", CHINESE_DATA, "some/model"),
-        ({"model": "some/model"}, "en", DATA, "some/model"),
-        ({"model": BUNDLED}, "zh", DATA, BUNDLED),
-        ({"data": CHINESE_DATA, "model": BUNDLED}, "zh", CHINESE_DATA, BUNDLED),
+        ({"model": "some/model"}, "en", DEFAULT_DATA, "some/model"),
+        ({"model": DEFAULT_MODEL}, "zh", DEFAULT_DATA, DEFAULT_MODEL),
+        ({"data": CHINESE_DATA, "model": DEFAULT_MODEL}, "zh", CHINESE_DATA, DEFAULT_MODEL),
     ],
 )
 def test_what_is_left_out_speaks_the_language_of_the_terminal(
     given: dict[str, str], language: str, data: str, model: str
 ) -> None:
-    config = in_language(QuickstartConfig(**given), language)
+    config = apply_language_defaults(QuickstartConfig(**given), language)
     assert (config.data.path, config.model) == ((data,), model)
 
 
@@ -256,14 +260,14 @@ def test_a_chinese_quickstart_is_chinese_throughout(small, tmp_path, monkeypatch
     monkeypatch.setenv("LC_ALL", "zh_CN.UTF-8")
     assert run(["quickstart", f"model={small}", f"output={tmp_path / 'out'}"]) == 0
     told, page = capsys.readouterr().err, (tmp_path / "out/report.html").read_text()
-    assert_translated(Quickstart.model_validate_json((tmp_path / "out/evaluation.json").read_text()))
+    assert_translated(QuickstartResults.model_validate_json((tmp_path / "out/evaluation.json").read_text()))
     for text in (told, page):
         assert "友好" in text and f"preftune quickstart data=你的数据.xlsx model={small} output=runs/mine" in text
     assert not {"before training", "The model", "No clear", "It got"} & {
         *re.findall("before training|The model|No clear|It got", page)
     }
     assert "敬请, 烦请, 深表, 予以, 特此" in page and "be advised" not in page
-    assert "<u>敬请</u>知悉" in str(page_module._underlined("对此敬请知悉", ["敬请"]))
+    assert "<u>敬请</u>知悉" in str(page_module._underline_phrases("对此敬请知悉", ["敬请"]))
 
 
 def test_a_model_that_may_think_answers_at_once(tmp_path) -> None:
@@ -271,18 +275,18 @@ def test_a_model_that_may_think_answers_at_once(tmp_path) -> None:
     cue = "{% if add_generation_prompt and enable_thinking is defined and enable_thinking is false %}<think></think>{% endif %}"
     folder = tiny.save(tmp_path / "model")
     (tmp_path / "data").mkdir()
-    assert _without_thoughts(load.locate(str(folder)), tmp_path) is None
+    assert _write_no_reasoning_template(load.locate_model(str(folder)), tmp_path) is None
     (folder / "chat_template.jinja").write_text(tiny.TEMPLATE + cue)
-    source = load.locate(str(folder))
-    told = load.load_tokenizer(source, chat_template=_without_thoughts(source, tmp_path))
+    source = load.locate_model(str(folder))
+    told = load.load_tokenizer(source, chat_template=_write_no_reasoning_template(source, tmp_path))
     assert told.decode(told.encode_prompt("Hi"), special=True) == "<|user|>Hi<|end|>\n<|assistant|><think></think>"
     (tmp_path / "earlier/sft").mkdir(parents=True)
-    assert _without_thoughts(source, tmp_path / "earlier") is None
+    assert _write_no_reasoning_template(source, tmp_path / "earlier") is None
 
 
 def test_chinese_questions_for_a_model_that_speaks_english_are_noticed(tmp_path) -> None:
-    told = lambda model: " ".join(plan.divide(QuickstartConfig(data=CHINESE_DATA, model=model), tmp_path))
-    assert "model=Qwen/Qwen3-0.6B" in told(BUNDLED) and "model=" not in told("some/model")
+    told = lambda model: " ".join(plan.split_dataset(QuickstartConfig(data=CHINESE_DATA, model=model), tmp_path))
+    assert "model=Qwen/Qwen3-0.6B" in told(DEFAULT_MODEL) and "model=" not in told("some/model")
 
 
 def test_pairs_of_other_formats_keep_their_right_answer(tmp_path):
@@ -297,7 +301,7 @@ def test_results_of_the_first_release_still_make_a_page(tmp_path):
     (tmp_path / "evaluation.json").write_text(
         json.dumps(fake.evaluation() | {"checked": True, "generations": [answers] * 2})
     )
-    page = write(tmp_path).read_text()
+    page = write_run_report(tmp_path).read_text()
     assert page.count(">wrong<") == page.count(">right<") == 2 and "After training" in page and "After SFT" not in page
 
 
@@ -322,27 +326,27 @@ def test_too_few_preferences_are_refused_before_any_training(small, tmp_path):
     (tmp_path / "few.jsonl").write_text('{"prompt": "a", "chosen": "b", "rejected": "c"}\n')
     config = QuickstartConfig(model=small, data=str(tmp_path / "few.jsonl"), output=str(tmp_path / "out"))
     with pytest.raises(UserError, match="at least 30 prompts with a better and a worse response, and there are 1"):
-        quickstart(config, progress_console())
+        run_quickstart(config, progress_console())
     assert not (tmp_path / "out").exists()
 
 
 def test_a_folder_with_other_data_is_refused_and_kept(tmp_path):
     """Its trained models would not fit the new division."""
-    plan.divide(QuickstartConfig(), tmp_path)
+    plan.split_dataset(QuickstartConfig(), tmp_path)
     before = {file.name: file.read_bytes() for file in tmp_path.iterdir()}
     with pytest.raises(UserError, match="has a quickstart with other data"):
-        plan.divide(QuickstartConfig(data="sample:word_problem_pairs"), tmp_path)
+        plan.split_dataset(QuickstartConfig(data="sample:word_problem_pairs"), tmp_path)
     assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == before
 
 
 def test_the_user_reads_which_columns_are_used_and_how_the_rows_are_divided(tmp_path, monkeypatch):
-    monkeypatch.setattr(plan, "HELD_OUT", 160)
+    monkeypatch.setattr(plan, "MAX_HELD_OUT", 160)
     rows = [
         {"Customer question": f"Question {n}?", "Good reply": f"Yes {n}", "Bad reply": f"Kindly {n}", "Nr": n}
         for n in range(100)
     ]
     (tmp_path / "mine.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
-    columns, parts, why = plan.divide(QuickstartConfig(data=str(tmp_path / "mine.jsonl")), tmp_path / "data")
+    columns, parts, why = plan.split_dataset(QuickstartConfig(data=str(tmp_path / "mine.jsonl")), tmp_path / "data")
     assert "prompt <- Customer question, chosen <- Good reply, rejected <- Bad reply; not used: Nr" in columns
     assert (
         parts == "100 prompts: 35 for the language model, 35 for the reward model, and 30 for the test."
@@ -351,7 +355,7 @@ def test_the_user_reads_which_columns_are_used_and_how_the_rows_are_divided(tmp_
 
 
 def test_an_answer_counts_as_friendly_only_if_it_is_whole_and_its_own():
-    answer = lambda text, ids, finished=True: Generated((1,), tuple(ids), text, finished)
+    answer = lambda text, ids, finished=True: GeneratedAnswer((1,), tuple(ids), text, finished)
     own = [answer(f"Sure, number {n}!", range(n, n + 9)) for n in range(20)]
     bad = [
         answer("Kindly wait.", range(50, 59)),
@@ -360,7 +364,7 @@ def test_an_answer_counts_as_friendly_only_if_it_is_whole_and_its_own():
     ]
     copies = [answer("Yes, please.", [4, 5, 6])] * 7
     assert (
-        FRIENDLY.marks([*own, *bad, *copies], [])
+        TONE_RULE.marks([*own, *bad, *copies], [])
         == ["friendly"] * 20 + ["stiff", "does not end", "repeated"] + ["repeated"] * 7
     )
 
@@ -370,12 +374,13 @@ def test_bundled_answers_are_right_where_preferred_and_wrong_where_rejected():
     records = formats.read("sample:word_problem_pairs").examples
     assert len(records) == 800
     for record in records:
-        assert [is_right(response.text, record.reference_answer) for response in record.responses] == [True, False], (
-            record.where
-        )
+        assert [is_correct_answer(response.text, record.reference_answer) for response in record.responses] == [
+            True,
+            False,
+        ], record.where
 
 
-@pytest.mark.parametrize(("sample", "count"), [(DATA, 156), (CHINESE_DATA, 106)])
+@pytest.mark.parametrize(("sample", "count"), [(DEFAULT_DATA, 156), (CHINESE_DATA, 106)])
 def test_the_rule_for_tone_agrees_with_every_bundled_label(sample: str, count: int) -> None:
     records = formats.read(sample).examples
     assert len(records) == count
@@ -383,7 +388,7 @@ def test_the_rule_for_tone_agrees_with_every_bundled_label(sample: str, count: i
         assert [is_stiff(response.text) for response in record.responses] == [False, True], record.where
 
 
-@pytest.mark.parametrize("sample", [DATA, CHINESE_DATA])
+@pytest.mark.parametrize("sample", [DEFAULT_DATA, CHINESE_DATA])
 def test_length_says_nothing_about_the_tone_of_bundled_answers(sample: str) -> None:
     """Else a reward model could learn to count instead."""
     pairs = [[len(response.text) for response in record.responses] for record in formats.read(sample).examples]
@@ -398,7 +403,7 @@ def test_the_headline_claims_no_more_than_the_interval(low, high, claim):
         [Metric(name="", value=value) for value in (0.34, 0.71)],
         Metric(name="", value=0.37, low=low, high=high, n=150),
     )
-    right, tone = about_right_answers(*shares, gain), about_tone(*shares, gain)
+    right, tone = make_accuracy_headline(*shares, gain), make_tone_headline(*shares, gain)
     assert right.sentence.lower() == f"{claim}it answers 71% of new questions right, before 34%.".lower()
     assert (
         tone.sentence
@@ -450,7 +455,7 @@ def test_a_change_of_tone_and_answers_without_sense_are_two_findings(
         (0.2, 0.1, 0.4) if sentence.endswith("as in the data.") else (0.92, 0.78, 0.98),
     )
     shares = figure(0.44), figure(0.97, 0.86, 1), figure(0.53, *change)
-    found = about_likeness(
+    found = make_likeness_headline(
         *shares,
         figure(0.6, judge),
         figure(0.95 if "length" in sentence else 0.5),
@@ -458,26 +463,28 @@ def test_a_change_of_tone_and_answers_without_sense_are_two_findings(
         figure(*in_data),
     )
     assert found.sentence == sentence
-    with speaking("zh"):
+    with use_language("zh"):
         assert all(t(text) != text and "answers" not in t(text) for text in (found.sentence, found.detail))
 
 
-def compared(**good: list[int]) -> Measured:
+def compared(**good: list[int]) -> QuickstartEvaluation:
     """60 prompts with the numbers of the answers that are good, by model."""
     rng, count = np.random.default_rng(0), 60
     tokenized = [tiny.record(3, (9, 5) if n % 10 < 7 else (5, 9), seed=n) for n in range(count)]
     examples = [Example("p", (), where=f"d:{n}") for n in range(count)]
-    held = HeldOut(tokenized, examples, [f"{n}" for n in range(count)], list(range(count)))
-    answers = [Generated((1,), tuple(rng.integers(7, 300, 20).tolist()), "", True) for _ in range(count)]
+    held = HeldOutSet(tokenized, examples, [f"{n}" for n in range(count)], list(range(count)))
+    answers = [GeneratedAnswer((1,), tuple(rng.integers(7, 300, 20).tolist()), "", True) for _ in range(count)]
     marks = {name: ["right" if n in good[name] else "wrong" for n in range(count)] for name in ("base", "sft", "dpo")}
-    return Measured(held, [np.array([1.0, 0.0])] * count, dict.fromkeys(marks, answers), RIGHT, marks, [""] * count)
+    return QuickstartEvaluation(
+        held, [np.array([1.0, 0.0])] * count, dict.fromkeys(marks, answers), CORRECTNESS_RULE, marks, [""] * count
+    )
 
 
 def test_figures_are_positive_where_training_helped() -> None:
-    measured, figures = compared(base=[], sft=[], dpo=[*range(60)]), _Figures()
-    assert [one.value for one in _good_answers(figures, measured).metrics] == [0, 0, 1, 1, 1]
+    measured, figures = compared(base=[], sft=[], dpo=[*range(60)]), _MetricRecorder()
+    assert [one.value for one in _build_quality_section(figures, measured).metrics] == [0, 0, 1, 1, 1]
     assert {*figures.values["by_preferences"]["values"].values()} == {1}
-    assert [one.value for one in _agreement(_Figures(), measured)] == [1, 0.7]
+    assert [one.value for one in _compute_reward_accuracy(_MetricRecorder(), measured)] == [1, 0.7]
 
 
 def test_the_report_opens_with_the_answer_that_preferences_made_good_and_that_is_closest_to_the_data() -> None:
@@ -487,12 +494,12 @@ def test_the_report_opens_with_the_answer_that_preferences_made_good_and_that_is
         preferred = measured.held.tokenized[n].responses[0].tolist()
         answers[n] = replace(answers[n], text=f"answer {n}", ids=(*preferred[changed:], *range(400, 400 + changed)))
     wrong = ["repeated" if n == 5 else "" for n in range(60)]
-    first = _generations(replace(measured, written={**measured.written, "dpo": answers}, faults=wrong))[0]
-    assert first.after == "answer 7" and first.scores == Scores(before=0, sft=0, after=1)
+    first = _collect_generations(replace(measured, written={**measured.written, "dpo": answers}, faults=wrong))[0]
+    assert first.after == "answer 7" and first.scores == GenerationScores(before=0, sft=0, after=1)
 
 
 def test_an_answer_is_whole_its_own_and_fits_its_question_or_has_a_fault() -> None:
-    answer = lambda ids, finished=True: Generated((1,), tuple(ids), "", finished)
+    answer = lambda ids, finished=True: GeneratedAnswer((1,), tuple(ids), "", finished)
     written = [
         answer(range(9)),
         answer(range(20, 29)),
@@ -501,7 +508,7 @@ def test_an_answer_is_whole_its_own_and_fits_its_question_or_has_a_fault() -> No
         answer(range(40, 49), False),
         answer(range(50, 59)),
     ]
-    assert faults(written, np.arange(6) < 5) == [
+    assert find_faults(written, np.arange(6) < 5) == [
         "",
         "repeated",
         "repeated",
@@ -515,7 +522,7 @@ def test_an_answer_fits_its_question_if_another_model_finds_it_likelier_there_th
     """With the answers' own logits, by hand."""
     model, tokenizer = LanguageModel(tiny.model(scale=2.0)), ChatTokenizer(tiny.tokenizer())
     prompts = [tuple(tokenizer.encode_prompt(text)) for text in ("One?", "And two?", "Three it is")]
-    answers = [Generated(prompt, (20 + n, 31, 7 * n + 8), "", True) for n, prompt in enumerate(prompts)]
+    answers = [GeneratedAnswer(prompt, (20 + n, 31, 7 * n + 8), "", True) for n, prompt in enumerate(prompts)]
 
     def likely(prompt: tuple[int, ...], ids: tuple[int, ...]) -> float:
         with torch.no_grad():
@@ -523,7 +530,7 @@ def test_an_answer_fits_its_question_if_another_model_finds_it_likelier_there_th
         return sum(float(logits[len(prompt) + k - 1, token]) for k, token in enumerate(ids))
 
     expected = [likely(prompts[n], one.ids) > likely(prompts[(n + 1) % 3], one.ids) for n, one in enumerate(answers)]
-    assert fits(model, answers).tolist() == expected and len({*expected}) == 2
+    assert mark_prompt_specific(model, answers).tolist() == expected and len({*expected}) == 2
 
 
 # ---- measurements of models on records, against sums by hand and enumeration
@@ -534,14 +541,14 @@ RECORDS = [tiny.record(6, (4, 7), seed=1), tiny.record(3, (5, 2, 3), seed=2)]
 
 def policy(seed=0, scale=4.0):
     inner = tiny.model(seed=seed, scale=scale)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     return LanguageModel(inner)
 
 
 def test_values_are_sums_of_token_values_whatever_the_budget():
     model = policy()
-    sums = response_values(model, RECORDS, budget=10)
-    for tokens, values, record in zip(token_values(model, RECORDS, budget=1000), sums, RECORDS, strict=True):
+    sums = compute_response_values(model, RECORDS, budget=10)
+    for tokens, values, record in zip(compute_token_values(model, RECORDS, budget=1000), sums, RECORDS, strict=True):
         parts = np.split(tokens, np.cumsum([len(r) for r in record.responses])[:-1])
         np.testing.assert_allclose([p.sum() for p in parts], values, rtol=1e-5)
 
@@ -549,17 +556,17 @@ def test_values_are_sums_of_token_values_whatever_the_budget():
 def test_sequence_kl_is_unbiased_by_enumeration():
     """pi = (.5, .5), ref = (.8, .2): the mean of k3 under pi is KL = .5 ln(.5 / .8) + .5 ln(.5 / .2) = 0.223144."""
     pi, ref = np.log([0.5, 0.5]), np.log([0.8, 0.2])
-    estimates = sequence_kl([pi[:1], pi[1:]], [ref[:1], ref[1:]])
+    estimates = estimate_sequence_kl([pi[:1], pi[1:]], [ref[:1], ref[1:]])
     assert estimates == pytest.approx([0.129996, 0.316291], abs=1e-6)
     assert estimates.mean() == pytest.approx(0.223144, abs=1e-6)
-    assert sequence_kl([pi], [pi]) == pytest.approx([0.0])
+    assert estimate_sequence_kl([pi], [pi]) == pytest.approx([0.0])
 
 
 def test_generation_is_greedy_stops_at_the_end_of_a_turn_and_ignores_batch_mates():
     model, tokenizer = policy(), ChatTokenizer(tiny.tokenizer())
     prompts = [(Message("user", "hello there"),), (Message("user", "a"),), "plain text, as it stands"]
-    together = generate(model, tokenizer, prompts, max_new_tokens=12)
-    alone = [generate(model, tokenizer, [p], max_new_tokens=12)[0] for p in prompts]
+    together = generate_answers(model, tokenizer, prompts, max_new_tokens=12)
+    alone = [generate_answers(model, tokenizer, [p], max_new_tokens=12)[0] for p in prompts]
     assert [g.ids for g in together] == [g.ids for g in alone]
     for found in together:
         assert tokenizer.turn_end not in found.ids[:-1] and found.finished == (found.ids[-1] in tokenizer.turn_ends)
@@ -571,7 +578,7 @@ def test_generation_is_greedy_stops_at_the_end_of_a_turn_and_ignores_batch_mates
 
 
 def test_an_answer_is_like_the_preferred_one_if_its_score_is_nearer_to_that():
-    assert nearer_to_preferred([2.0, 0.4, 9.0, -3.0], [3.0, 1.0, -1.0, 2.0], [0.0, 0.0, 2.0, 1.0]).tolist() == [
+    assert mark_nearer_to_preferred([2.0, 0.4, 9.0, -3.0], [3.0, 1.0, -1.0, 2.0], [0.0, 0.0, 2.0, 1.0]).tolist() == [
         True,
         False,
         False,
@@ -584,4 +591,4 @@ def test_where_preferences_are_random_half_of_the_answers_are_like_the_preferred
     """A judge that finds new answers much better or worse than both in the data must not make a result of that."""
     rng = np.random.default_rng(0)
     responses = rng.normal(size=(2, 20_000))
-    assert nearer_to_preferred(rng.normal(liking, 1, 20_000), *responses).mean() == pytest.approx(0.5, abs=0.01)
+    assert mark_nearer_to_preferred(rng.normal(liking, 1, 20_000), *responses).mean() == pytest.approx(0.5, abs=0.01)

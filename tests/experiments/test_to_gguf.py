@@ -21,10 +21,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, GemmaTokenizer, Ll
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
 from preftune.errors import UserError
-from preftune.experiments.export.ollama import Frames, find_frames, in_go, modelfile
-from preftune.experiments.export.vocabulary import CUTS
+from preftune.experiments.export.ollama import TurnFrames, build_modelfile, infer_turn_frames, render_go_template
+from preftune.experiments.export.vocabulary import PRE_TOKENIZERS
 from preftune.experiments.export.write import write_gguf
-from preftune.models.load import load_tokenizer, locate
+from preftune.models.load import load_tokenizer, locate_model
 from tests import tiny
 
 LLAMA3 = {
@@ -77,7 +77,7 @@ def save(path: Path, kind: str = "llama", **options: Any) -> Any:
 
 def write(path: Path, kind: str = "f32") -> Path:
     file = path.with_suffix(".gguf")
-    write_gguf(path, load_tokenizer(locate(str(path))), file, kind, "tiny", Console(quiet=True))
+    write_gguf(path, load_tokenizer(locate_model(str(path))), file, kind, "tiny", Console(quiet=True))
     return file
 
 
@@ -179,14 +179,16 @@ def test_qwens_way_to_cut_texts_is_known_by_its_name(tmp_path: Path) -> None:
     save(tmp_path / "m")
     theirs.save_pretrained(tmp_path / "m")
     assert gguf.GGUFReader(write(tmp_path / "m")).fields["tokenizer.ggml.pre"].contents() == "qwen2"
-    assert len({expressions for _, _, expressions in CUTS}) == len(CUTS) - 1  # two ways differ only in what is merged
+    assert (
+        len({expressions for _, _, expressions in PRE_TOKENIZERS}) == len(PRE_TOKENIZERS) - 1
+    )  # two ways differ only in what is merged
 
 
 # --- Ollama -------------------------------------------------------------------------------------------------------------------
 
 
 def test_the_modelfile_has_the_template_and_where_an_answer_ends() -> None:
-    assert modelfile(ChatTokenizer(tiny.tokenizer()), "m.gguf") == (
+    assert build_modelfile(ChatTokenizer(tiny.tokenizer()), "m.gguf") == (
         "FROM ./m.gguf\nPARAMETER repeat_penalty 1\n"
         'TEMPLATE """{{ range .Messages }}{{ if eq .Role "user" }}<|user|>{{ .Content }}<|end|>\n'
         '{{ else if eq .Role "assistant" }}<|assistant|>{{ .Content }}<|end|>\n'
@@ -198,7 +200,7 @@ def test_a_template_that_does_more_than_frame_turns_is_left_to_ollama() -> None:
     chat = ChatTokenizer(
         tiny.tokenizer(template=tiny.TEMPLATE.replace("m['content']", "m['content'] ~ messages | length"))
     )
-    assert find_frames(chat) is None and "TEMPLATE" not in modelfile(chat, "m.gguf")
+    assert infer_turn_frames(chat) is None and "TEMPLATE" not in build_modelfile(chat, "m.gguf")
 
 
 @pytest.mark.skipif(shutil.which("go") is None, reason="needs Go, in whose template language it is")
@@ -212,8 +214,8 @@ def test_a_template_that_does_more_than_frame_turns_is_left_to_ollama() -> None:
 )
 def test_go_writes_the_template_as_jinja_does(opening: str, tmp_path: Path) -> None:
     chat = ChatTokenizer(tiny.tokenizer(template=opening + tiny.TEMPLATE))
-    frames = find_frames(chat)
-    assert isinstance(frames, Frames)
+    frames = infer_turn_frames(chat)
+    assert isinstance(frames, TurnFrames)
     chat.join_system()
     turns = [
         {"Role": "system", "Content": "S"},
@@ -222,7 +224,7 @@ def test_go_writes_the_template_as_jinja_does(opening: str, tmp_path: Path) -> N
     ]
     turns += [{"Role": "user", "Content": "B"}]
     (tmp_path / "data.json").write_text(
-        json.dumps({"template": in_go(frames), "talks": [turns, turns[1:], turns[1:2]]})
+        json.dumps({"template": render_go_template(frames), "talks": [turns, turns[1:], turns[1:2]]})
     )
     (tmp_path / "main.go").write_text(GO)
     done = subprocess.run(["go", "run", "main.go"], cwd=tmp_path, capture_output=True, text=True)
@@ -311,15 +313,17 @@ def test_llama_cpp_computes_the_same_probabilities(name: str, tmp_path: Path) ->
 @pytest.mark.long
 def test_the_small_model_answers_in_llama_cpp_as_here(smollm2: Path, tmp_path: Path) -> None:
     from preftune.experiments.export.command import export
-    from preftune.sampling.sampling import Sampling
-    from preftune.sampling.talk import answer, open_model
+    from preftune.sampling.sampling import SamplingParams
+    from preftune.sampling.talk import load_chat_model, stream_reply
 
     questions = ("What is the capital of France?", "Count from 1 to 12.")
     asked = [{"messages": [{"role": "user", "content": question}], "max_tokens": 12} for question in questions]
     theirs = ask_llama_cpp(export(str(smollm2), tmp_path).path, *asked)
-    policy, tokenizer = open_model(str(smollm2))
+    policy, tokenizer = load_chat_model(str(smollm2))
     for question, their in zip(questions, theirs, strict=True):
-        ours = answer(policy, tokenizer, [Message("user", question)], Sampling(12, 0.0), 0, lambda piece: None).text
+        ours = stream_reply(
+            policy, tokenizer, [Message("user", question)], SamplingParams(12, 0.0), 0, lambda piece: None
+        ).text
         assert their["choices"][0]["message"]["content"].strip() == ours
 
 
@@ -373,7 +377,7 @@ def test_llama_cpp_reads_chats_with_a_sentencepiece_tokenizer_as_in_training(kin
     *answers, forced = ask_llama_cpp(
         write(tmp_path / "m"), *asked, {"prompt": "a", "n_predict": 1, "logit_bias": [[spaces, 1000]]}
     )
-    chat = load_tokenizer(locate(str(tmp_path / "m")))
+    chat = load_tokenizer(locate_model(str(tmp_path / "m")))
     for text, answer in zip(texts, answers, strict=True):
         require_same_next_token(answer, model, chat.encode_prompt([Message("user", text)]))
     assert forced["choices"][0]["text"] == "  "

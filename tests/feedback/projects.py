@@ -27,11 +27,11 @@ def quick_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """
     empty = tmp_path_factory.mktemp("empty")
     database.open_database(str(empty)).dispose()
-    content = (empty / database.FILE).read_bytes()
+    content = (empty / database.DATABASE_FILE).read_bytes()
     engine, configure = database._engine, database._configure_sqlite
 
     def copied(project: str) -> Engine:
-        file = database._file(project)
+        file = database._database_file(project)
         if "://" not in project and not file.exists():
             file.parent.mkdir(parents=True, exist_ok=True)
             file.write_bytes(content)

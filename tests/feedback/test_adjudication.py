@@ -9,14 +9,14 @@ from sqlalchemy import Engine, update
 
 from preftune.errors import UserError
 from preftune.feedback import queue
-from preftune.feedback.database import open_database, secret_key
-from preftune.feedback.export import Aggregate, records_of
+from preftune.feedback.database import get_secret_key, open_database
+from preftune.feedback.export import Aggregate, build_training_records
 from preftune.feedback.new_items import add_items, add_task
-from preftune.feedback.queue import compare_votes, disagree
-from preftune.feedback.report import report
+from preftune.feedback.queue import disagree, warm_disagreement_cache
+from preftune.feedback.report import build_project_report
 from preftune.feedback.schema import items
-from preftune.feedback.stored_items import judged_items
-from preftune.feedback.work import VERDICT, judge, next_dispute, next_work, undo
+from preftune.feedback.stored_items import list_annotated_items
+from preftune.feedback.work import VERDICT, assign_next_dispute, assign_next_item, submit_annotation, undo_last_action
 from tests.feedback.projects import pairs, people
 
 SECRET = b"any"
@@ -24,14 +24,14 @@ SECRET = b"any"
 
 def vote(engine: Engine, person: int, better: int) -> None:
     """Judge all that is there: the response of this number is better."""
-    while (item := next_work(engine, person, secret_key(engine))) is not None:
-        judge(
+    while (item := assign_next_item(engine, person, get_secret_key(engine))) is not None:
+        submit_annotation(
             engine, person, item.assignment, {"choice": "ab"[item.shown.index(better)]}, f"{person}-{item.assignment}"
         )
 
 
 def outcomes(engine: Engine, aggregate: Aggregate) -> list[float]:
-    return [record.comparisons[0].outcome for record in records_of(engine, None, aggregate)[0]]
+    return [record.comparisons[0].outcome for record in build_training_records(engine, None, aggregate)[0]]
 
 
 def test_the_verdict_wins_where_annotators_disagree(tmp_path: Path) -> None:
@@ -40,24 +40,24 @@ def test_the_verdict_wins_where_annotators_disagree(tmp_path: Path) -> None:
     add_items(engine, task, pairs(1))
     *annotators, judge_one, judge_two = people(engine, 5)
     for person, better in zip(annotators, (0, 0, 1), strict=True):
-        assert next_dispute(engine, judge_one, SECRET) == (None, 0), "not before the item is finished"
+        assert assign_next_dispute(engine, judge_one, SECRET) == (None, 0), "not before the item is finished"
         vote(engine, person, better)
-    assert next_dispute(engine, annotators[0], SECRET) == (None, 0), "nobody decides on their own judgement"
-    item, waiting = next_dispute(engine, judge_one, SECRET)
+    assert assign_next_dispute(engine, annotators[0], SECRET) == (None, 0), "nobody decides on their own judgement"
+    item, waiting = assign_next_dispute(engine, judge_one, SECRET)
     assert item is not None and waiting == 1
-    assert next_dispute(engine, judge_two, SECRET) == (None, 0), "it is with another adjudicator"
+    assert assign_next_dispute(engine, judge_two, SECRET) == (None, 0), "it is with another adjudicator"
     choice = "ab"[item.shown.index(1)]
-    assert judge(engine, judge_one, item.assignment, {"choice": choice}, "verdict") == VERDICT
+    assert submit_annotation(engine, judge_one, item.assignment, {"choice": choice}, "verdict") == VERDICT
     assert outcomes(engine, "majority") == [1.0] and outcomes(engine, "adjudicated") == [0.0]
-    found = report(engine)
+    found = build_project_report(engine)
     assert (
         found.judgements == 3
         and found.disputes is not None
         and (found.disputes.decided, found.disputes.waiting) == (1, 0)
     )
-    assert undo(engine, judge_one)
+    assert undo_last_action(engine, judge_one)
     assert outcomes(engine, "adjudicated") == [1.0]
-    again, _ = next_dispute(engine, judge_one, SECRET)
+    again, _ = assign_next_dispute(engine, judge_one, SECRET)
     assert again is not None and again.assignment == item.assignment
 
 
@@ -68,13 +68,13 @@ def test_an_item_has_one_verdict(tmp_path: Path) -> None:
     *annotators, slow, quick = people(engine, 4)
     for person, better in zip(annotators, (0, 1), strict=True):
         vote(engine, person, better)
-    left, _ = next_dispute(engine, slow, SECRET, now=0.0)
-    item, _ = next_dispute(engine, quick, SECRET)
-    judge(engine, quick, item.assignment, {"choice": "ab"[item.shown.index(1)]}, "quick")
+    left, _ = assign_next_dispute(engine, slow, SECRET, now=0.0)
+    item, _ = assign_next_dispute(engine, quick, SECRET)
+    submit_annotation(engine, quick, item.assignment, {"choice": "ab"[item.shown.index(1)]}, "quick")
     with pytest.raises(UserError, match="in the meantime"):
-        judge(engine, slow, left.assignment, {"choice": "ab"[left.shown.index(0)]}, "slow")
+        submit_annotation(engine, slow, left.assignment, {"choice": "ab"[left.shown.index(0)]}, "slow")
     assert outcomes(engine, "adjudicated") == [0.0]
-    judge(engine, quick, item.assignment, {"choice": "ab"[item.shown.index(0)]}, "changed")
+    submit_annotation(engine, quick, item.assignment, {"choice": "ab"[item.shown.index(0)]}, "changed")
     assert outcomes(engine, "adjudicated") == [1.0]
 
 
@@ -86,13 +86,13 @@ def test_a_changed_or_withdrawn_judgement_ends_a_dispute(tmp_path: Path) -> None
     one, other, adjudicator = people(engine, 3)
     vote(engine, one, better=0)
     vote(engine, other, better=1)
-    assert next_dispute(engine, adjudicator, SECRET)[1] == 2
-    last = judged_items(engine, other)[0][0]
-    judge(engine, other, last.id, {"choice": "ab"[last.shown.index(0)]}, "changed")
-    assert next_dispute(engine, adjudicator, SECRET)[1] == 1
+    assert assign_next_dispute(engine, adjudicator, SECRET)[1] == 2
+    last = list_annotated_items(engine, other)[0][0]
+    submit_annotation(engine, other, last.id, {"choice": "ab"[last.shown.index(0)]}, "changed")
+    assert assign_next_dispute(engine, adjudicator, SECRET)[1] == 1
     with engine.begin() as connection:
         connection.execute(update(items).values(removed=1.0))
-    assert next_dispute(engine, adjudicator, SECRET) == (None, 0)
+    assert assign_next_dispute(engine, adjudicator, SECRET) == (None, 0)
 
 
 @pytest.mark.parametrize(
@@ -118,5 +118,5 @@ def test_all_votes_are_compared_once(tmp_path: Path, monkeypatch: pytest.MonkeyP
         vote(engine, person, better)
     monkeypatch.setattr(queue, "disagree", lambda kind, values: compared.append(kind) or disagree(kind, values))
     for _ in range(2):
-        compare_votes(engine)
+        warm_disagreement_cache(engine)
         assert compared == ["pair"] * 3

@@ -7,7 +7,13 @@ import numpy as np
 import pytest
 from numpy.typing import ArrayLike
 
-from preftune.data.annotators import Level, alpha_of, cohen_kappa, item_coincidences, raw_agreement
+from preftune.data.annotators import (
+    MeasurementLevel,
+    alpha_from_coincidences,
+    cohen_kappa,
+    compute_item_coincidences,
+    compute_raw_agreement,
+)
 
 # Krippendorff (2011), example with four observers and missing values: alpha 0.743 nominal, 0.815 ordinal, 0.849 interval.
 NAN = float("nan")
@@ -19,10 +25,10 @@ FOUR = np.array([
 ]).T  # fmt: skip
 
 
-def krippendorff_alpha(table: ArrayLike, level: Level = "nominal") -> float:
+def krippendorff_alpha(table: ArrayLike, level: MeasurementLevel = "nominal") -> float:
     """Alpha of judgements in a table [items, annotators]."""
-    values, coincidences = item_coincidences(table)
-    return alpha_of(coincidences.sum(0), values, level)
+    values, coincidences = compute_item_coincidences(table)
+    return alpha_from_coincidences(coincidences.sum(0), values, level)
 
 
 def labels(table: list[list[int]]) -> tuple[list[int], list[int]]:
@@ -61,6 +67,6 @@ def test_three_annotators_of_real_data_agree_as_the_data_says(shared_data: Path)
     assert 0.845 < min(kappas) < max(kappas) < 0.875
     assert np.mean((table == table[:, :1]).all(1)) == pytest.approx(0.875, abs=1e-3)
     assert min(kappas) < krippendorff_alpha(table) < max(kappas)
-    assert raw_agreement(table) == pytest.approx(
+    assert compute_raw_agreement(table) == pytest.approx(
         np.mean([np.mean(table[:, a] == table[:, b]) for a, b in ((0, 1), (0, 2), (1, 2))])
     )

@@ -10,13 +10,13 @@ import pytest
 from sqlalchemy import Engine, func, select
 
 from preftune.errors import UserError
-from preftune.feedback.judgements import counted
+from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import add_items, add_task
-from preftune.feedback.people import set_disabled
+from preftune.feedback.people import set_account_disabled
 from preftune.feedback.schema import assignments, items
-from preftune.feedback.stored_items import ask_more, set_removed
-from preftune.feedback.tasks import extend
-from preftune.feedback.work import judge, next_work, skip, undo
+from preftune.feedback.stored_items import request_more_annotations, set_item_removed
+from preftune.feedback.tasks import extend_task
+from preftune.feedback.work import assign_next_item, skip_item, submit_annotation, undo_last_action
 from tests.feedback.projects import pairs, people
 
 
@@ -56,19 +56,19 @@ def test_what_counts_after_two_hundred_steps(engine: Engine, seed: int) -> None:
         )
         if step == "withdraw":
             paper.disabled = not paper.disabled
-            set_disabled(engine, person, paper.disabled, None)
+            set_account_disabled(engine, person, paper.disabled, None)
         elif step == "delete":
-            set_removed(engine, item, item not in removed, None)
+            set_item_removed(engine, item, item not in removed, None)
             removed ^= {item}
         elif step == "ask more":
-            ask_more(engine, item, None)
+            request_more_annotations(engine, item, None)
         elif step == "overlap":
-            extend(engine, "pairs", "pair", [], overlap=chance.randint(1, 4))
+            extend_task(engine, "pairs", "pair", [], overlap=chance.randint(1, 4))
         elif paper.disabled:
             continue
         elif step == "undo":
             try:
-                assert (undo(engine, person) is not None) == bool(paper.done)
+                assert (undo_last_action(engine, person) is not None) == bool(paper.done)
                 paper.done = paper.done[:-1]
             except UserError:  # others have judged in the meantime what this annotator skipped
                 assert paper.done[-1][1] is None
@@ -78,17 +78,19 @@ def test_what_counts_after_two_hundred_steps(engine: Engine, seed: int) -> None:
                 mine = select(assignments).where(assignments.c.item == item, assignments.c.person == person)
                 row = connection.execute(mine).one()
             better = 1 - paper.said()[item]
-            judge(engine, person, row.id, {"choice": "ab"[row.shown.index(better)]}, f"{number}")
+            submit_annotation(engine, person, row.id, {"choice": "ab"[row.shown.index(better)]}, f"{number}")
             paper.done.append((item, better))
-        elif work := next_work(engine, person, b"any"):
+        elif work := assign_next_item(engine, person, b"any"):
             with engine.connect() as connection:
                 item = connection.scalars(select(assignments.c.item).where(assignments.c.id == work.assignment)).one()
             assert item not in removed and item not in paper.said()
             better = None if step == "skip" else chance.randint(0, 1)
             if better is None:
-                skip(engine, person, work.assignment, "unclear")
+                skip_item(engine, person, work.assignment, "unclear")
             else:
-                judge(engine, person, work.assignment, {"choice": "ab"[work.shown.index(better)]}, f"{number}")
+                submit_annotation(
+                    engine, person, work.assignment, {"choice": "ab"[work.shown.index(better)]}, f"{number}"
+                )
             paper.done.append((item, better))
 
     with engine.connect() as connection:
@@ -108,4 +110,6 @@ def test_what_counts_after_two_hundred_steps(engine: Engine, seed: int) -> None:
         for item, better in paper.said().items()
         if not paper.disabled and item not in removed and (person, item) not in late
     }
-    assert {(one.annotator, one.item_id): one.value["winner"] for one in counted(engine)[0]} == expected and expected
+    assert {
+        (one.annotator, one.item_id): one.value["winner"] for one in load_valid_annotations(engine)[0]
+    } == expected and expected

@@ -19,15 +19,15 @@ from preftune.cli.main import run
 from preftune.errors import UserError
 from preftune.feedback.jobs import background
 from preftune.feedback.jobs.background import (
-    CRASHED,
+    CRASHED_MESSAGE,
     JOB_FILE,
-    KILLED,
+    KILLED_MESSAGE,
     BackgroundJob,
     JobProgress,
-    go_on,
-    job,
+    load_job,
+    resume_job,
     start,
-    stop,
+    stop_job,
 )
 from tests.feedback.app.test_runs import make_run
 from tests.waiting import wait
@@ -38,7 +38,7 @@ CONFIG = "model: m\ndata: d\noutput: o\nlr: 0.25\n"
 
 def jobs(root: Path) -> list[BackgroundJob]:
     """The jobs below this folder, the newest first."""
-    return sorted((job(file.parent) for file in root.glob(f"*/{JOB_FILE}")), key=lambda one: -one.created)
+    return sorted((load_job(file.parent) for file in root.glob(f"*/{JOB_FILE}")), key=lambda one: -one.created)
 
 
 @pytest.fixture(autouse=True)
@@ -88,8 +88,8 @@ def let_it_read(file: Path, end: int) -> None:
 
 def test_commands_run_one_after_the_other(tmp_path: Path) -> None:
     start(tmp_path / "a", "Two commands", [QUICK, ("config", "sft")], {"tasks": ["pair"]})
-    wait(lambda: not job(tmp_path / "a").active)
-    done = job(tmp_path / "a")
+    wait(lambda: not load_job(tmp_path / "a").active)
+    done = load_job(tmp_path / "a")
     assert (done.state, done.title, done.details, done.error) == ("finished", "Two commands", {"tasks": ["pair"]}, "")
     assert done.output.startswith("preftune ") and "prompts_per_step: 16" in done.output
     assert done.started and done.ended and done.created <= done.started <= done.ended
@@ -97,8 +97,8 @@ def test_commands_run_one_after_the_other(tmp_path: Path) -> None:
 
 def test_an_error_ends_the_job_and_is_told_in_one_line(tmp_path: Path) -> None:
     start(tmp_path / "a", "Wrong", [("config", "sft", "model=m", "data=d", "output=o", "lr=much"), QUICK])
-    wait(lambda: not job(tmp_path / "a").active)
-    failed = job(tmp_path / "a")
+    wait(lambda: not load_job(tmp_path / "a").active)
+    failed = load_job(tmp_path / "a")
     assert failed.state == "failed" and failed.error.startswith("override 'lr=much'") and failed.step == 1
 
 
@@ -109,8 +109,8 @@ def test_one_job_at_a_time_and_the_next_one_waits(tmp_path: Path) -> None:
     start(tmp_path / "second", "Second", [QUICK])
     assert [(one.title, one.state) for one in jobs(tmp_path)] == [("Second", "waiting"), ("First", "running")]
     let_it_read(file, end)
-    wait(lambda: job(tmp_path / "second").state == "finished")
-    first, second = job(tmp_path / "first"), job(tmp_path / "second")
+    wait(lambda: load_job(tmp_path / "second").state == "finished")
+    first, second = load_job(tmp_path / "first"), load_job(tmp_path / "second")
     assert first.ended and second.started and first.ended <= second.started and "lr: 0.25" in first.output
 
 
@@ -120,28 +120,28 @@ def test_stop_is_ctrl_c_and_going_on_skips_what_is_finished(tmp_path: Path) -> N
     start(tmp_path / "b", "Stopped", [QUICK, ("config", "sft", str(file))])
     end = until_it_reads(file)
     with pytest.raises(UserError, match="running already"):
-        go_on(tmp_path / "b")
-    stop(tmp_path / "b")
-    wait(lambda: not job(tmp_path / "b").active)
-    stopped = job(tmp_path / "b")
+        resume_job(tmp_path / "b")
+    stop_job(tmp_path / "b")
+    wait(lambda: not load_job(tmp_path / "b").active)
+    stopped = load_job(tmp_path / "b")
     assert (stopped.state, stopped.error, stopped.step) == ("stopped", "", 2)
     with pytest.raises(UserError, match="not running"):
-        stop(tmp_path / "b")
+        stop_job(tmp_path / "b")
     let_it_read(file, end)
-    go_on(tmp_path / "b")
-    wait(lambda: not job(tmp_path / "b").active)
-    assert job(tmp_path / "b").state == "finished" and job(tmp_path / "b").output.count("preftune ") == 1
+    resume_job(tmp_path / "b")
+    wait(lambda: not load_job(tmp_path / "b").active)
+    assert load_job(tmp_path / "b").state == "finished" and load_job(tmp_path / "b").output.count("preftune ") == 1
 
 
 def test_a_job_has_ended_only_when_it_can_be_started_again(tmp_path: Path) -> None:
     start(tmp_path / "a", "Ended", [QUICK])
-    wait(lambda: job(tmp_path / "a").state == "finished")
+    wait(lambda: load_job(tmp_path / "a").state == "finished")
     with open(
         tmp_path / "a" / "job.lock"
     ) as lock:  # as Python holds it for a moment after its last line, on a busy machine longer
         fcntl.flock(lock, fcntl.LOCK_EX)
-        assert job(tmp_path / "a").active
-    assert job(tmp_path / "a").state == "finished"
+        assert load_job(tmp_path / "a").active
+    assert load_job(tmp_path / "a").state == "finished"
 
 
 def test_a_job_that_waits_can_be_stopped(tmp_path: Path) -> None:
@@ -149,9 +149,9 @@ def test_a_job_that_waits_can_be_stopped(tmp_path: Path) -> None:
     start(tmp_path / "first", "First", [("config", "sft", str(file))])
     end = until_it_reads(file)
     start(tmp_path / "second", "Second", [QUICK])
-    stop(tmp_path / "second")
-    wait(lambda: job(tmp_path / "second").state == "stopped")
-    assert job(tmp_path / "first").state == "running" and job(tmp_path / "second").output == ""
+    stop_job(tmp_path / "second")
+    wait(lambda: load_job(tmp_path / "second").state == "stopped")
+    assert load_job(tmp_path / "first").state == "running" and load_job(tmp_path / "second").output == ""
     os.close(end)
 
 
@@ -159,9 +159,9 @@ def test_a_job_that_waits_can_be_stopped(tmp_path: Path) -> None:
 def test_a_stop_while_python_starts_leaves_no_traceback(tmp_path: Path, milliseconds: int) -> None:
     start(tmp_path / "a", "Stopped at once", [("config", "sft", str(pipe(tmp_path)))])
     time.sleep(milliseconds / 1000)
-    stop(tmp_path / "a")
-    wait(lambda: not job(tmp_path / "a").active)
-    assert job(tmp_path / "a").state == "stopped" and "Error" not in job(tmp_path / "a").output
+    stop_job(tmp_path / "a")
+    wait(lambda: not load_job(tmp_path / "a").active)
+    assert load_job(tmp_path / "a").state == "stopped" and "Error" not in load_job(tmp_path / "a").output
 
 
 def test_a_job_survives_the_program_that_started_it_and_knows_its_keys(tmp_path: Path) -> None:
@@ -178,9 +178,9 @@ def test_a_job_survives_the_program_that_started_it_and_knows_its_keys(tmp_path:
     group = process_of(tmp_path / "a")
     assert b"SOME_API_KEY=sesame" in Path(f"/proc/{group}/environ").read_bytes()
     assert not any("sesame" in one.read_text() for one in (tmp_path / "a").iterdir())
-    assert job(tmp_path / "a").state == "running"
+    assert load_job(tmp_path / "a").state == "running"
     let_it_read(file, end)
-    wait(lambda: job(tmp_path / "a").state == "finished")
+    wait(lambda: load_job(tmp_path / "a").state == "finished")
 
 
 def test_a_killed_job_is_a_crash_and_a_killed_command_an_error(tmp_path: Path) -> None:
@@ -189,26 +189,26 @@ def test_a_killed_job_is_a_crash_and_a_killed_command_an_error(tmp_path: Path) -
     end = until_it_reads(file)
     group = process_of(tmp_path / "b")
     os.killpg(group, signal.SIGKILL)  # as a power cut
-    wait(lambda: not job(tmp_path / "b").active)
-    assert (job(tmp_path / "b").state, job(tmp_path / "b").error) == ("crashed", CRASHED)
+    wait(lambda: not load_job(tmp_path / "b").active)
+    assert (load_job(tmp_path / "b").state, load_job(tmp_path / "b").error) == ("crashed", CRASHED_MESSAGE)
     os.close(end)
-    go_on(tmp_path / "b")
+    resume_job(tmp_path / "b")
     end = until_it_reads(file)
     group = process_of(tmp_path / "b")
     (child,) = Path(f"/proc/{group}/task/{group}/children").read_text().split()
     os.kill(int(child), signal.SIGKILL)  # as the system does where memory runs out
-    wait(lambda: not job(tmp_path / "b").active)
-    assert (job(tmp_path / "b").state, job(tmp_path / "b").error) == ("failed", KILLED)
+    wait(lambda: not load_job(tmp_path / "b").active)
+    assert (load_job(tmp_path / "b").state, load_job(tmp_path / "b").error) == ("failed", KILLED_MESSAGE)
     os.close(end)
 
 
 def test_a_folder_without_a_job_is_told(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no job here"):
-        job(tmp_path)
+        load_job(tmp_path)
     (tmp_path / "a").mkdir()
     (tmp_path / "a" / JOB_FILE).write_text("{}")
     with pytest.raises(UserError):
-        job(tmp_path / "a")
+        load_job(tmp_path / "a")
     (tmp_path / "a" / JOB_FILE).unlink()
 
 
@@ -251,10 +251,10 @@ def test_runs_are_listed_stopped_and_continued(
     listed = [line.split() for line in capsys.readouterr().out.splitlines() if "20" in line]
     assert [(line[1], line[3]) for line in listed] == [("job", "running"), ("by-hand", "finished")]
     assert run(["runs", "stop", "job", f"--runs={runs}"]) == 0
-    wait(lambda: background.job(runs / "job").state == "stopped")
+    wait(lambda: background.load_job(runs / "job").state == "stopped")
     let_it_read(file, end)
     assert run(["runs", "continue", "job", f"--runs={runs}"]) == 0
-    wait(lambda: background.job(runs / "job").state == "finished")
+    wait(lambda: background.load_job(runs / "job").state == "finished")
     capsys.readouterr()
     assert run(["runs", "stop", "job", f"--runs={runs}"]) == 2 and "not running" in capsys.readouterr().err
     assert run(["runs", "stop", "nothing", f"--runs={runs}"]) == 2 and "no such run" in capsys.readouterr().err

@@ -14,33 +14,43 @@ from sqlalchemy import Engine, func, select, update
 import preftune.feedback
 from preftune.cli.main import run
 from preftune.errors import UserError
-from preftune.feedback.database import open_database, open_existing
-from preftune.feedback.imports import add_judged
-from preftune.feedback.judgements import Judgement, counted
+from preftune.feedback.database import open_database, open_existing_database
+from preftune.feedback.imports import import_annotations
+from preftune.feedback.judgements import Annotation, load_valid_annotations
 from preftune.feedback.new_items import add_items, add_task
-from preftune.feedback.people import set_disabled
-from preftune.feedback.progress import task_progress
-from preftune.feedback.queue import judged_by
-from preftune.feedback.report import report
+from preftune.feedback.people import set_account_disabled
+from preftune.feedback.progress import get_task_progress
+from preftune.feedback.queue import get_annotator_progress
+from preftune.feedback.report import build_project_report
 from preftune.feedback.schema import assignments, guidelines, items, judgements, persons, tasks
-from preftune.feedback.work import LEASE, VERDICT, Work, judge, next_dispute, next_work, open_again, skip, undo
+from preftune.feedback.work import (
+    LEASE_SECONDS,
+    VERDICT,
+    AssignedItem,
+    assign_next_dispute,
+    assign_next_item,
+    reopen_assignment,
+    skip_item,
+    submit_annotation,
+    undo_last_action,
+)
 from tests.feedback.projects import pairs, people
 
 SECRET = b"any"
 
 
-def judge_all(engine: Engine, person: int, choice: str = "a") -> list[Work]:
+def judge_all(engine: Engine, person: int, choice: str = "a") -> list[AssignedItem]:
     """Judge everything that somebody is given."""
     done = []
-    while (item := next_work(engine, person, SECRET)) is not None:
-        judge(engine, person, item.assignment, {"choice": choice}, f"{person}-{item.assignment}")
+    while (item := assign_next_item(engine, person, SECRET)) is not None:
+        submit_annotation(engine, person, item.assignment, {"choice": choice}, f"{person}-{item.assignment}")
         done.append(item)
     return done
 
 
 def said(engine: Engine) -> dict[int, str]:
     """What counts, by assignment, in the words of the page."""
-    newest = {one.id: one for one in counted(engine)[0]}
+    newest = {one.id: one for one in load_valid_annotations(engine)[0]}
     with engine.connect() as connection:
         rows = connection.execute(
             select(judgements.c.id, judgements.c.assignment).where(judgements.c.id.in_(newest))
@@ -54,29 +64,29 @@ def test_items_of_a_withdrawn_annotator_are_open_again_at_once(engine: Engine) -
     kim, lee, ada = people(engine, 3)
     assert (len(judge_all(engine, kim)), len(judge_all(engine, lee)), len(judge_all(engine, ada))) == (3, 3, 0)
 
-    set_disabled(engine, kim, True, None)
-    (progress,) = task_progress(engine)
-    assert (progress.done, progress.needed, report(engine).judgements) == (3, 6, 3)
-    assert next_work(engine, lee, SECRET) is None, "nobody judges an item twice"
-    assert judged_by(engine, ada).left == 3 and len(judge_all(engine, ada)) == 3
-    assert task_progress(engine)[0].done == report(engine).judgements == 6
+    set_account_disabled(engine, kim, True, None)
+    (progress,) = get_task_progress(engine)
+    assert (progress.done, progress.needed, build_project_report(engine).judgements) == (3, 6, 3)
+    assert assign_next_item(engine, lee, SECRET) is None, "nobody judges an item twice"
+    assert get_annotator_progress(engine, ada).left == 3 and len(judge_all(engine, ada)) == 3
+    assert get_task_progress(engine)[0].done == build_project_report(engine).judgements == 6
 
-    set_disabled(engine, kim, False, None)
-    assert report(engine).judgements == 9, "what somebody judged is not lost while they were away"
-    assert task_progress(engine)[0].done == 6 and next_work(engine, kim, SECRET) is None
+    set_account_disabled(engine, kim, False, None)
+    assert build_project_report(engine).judgements == 9, "what somebody judged is not lost while they were away"
+    assert get_task_progress(engine)[0].done == 6 and assign_next_item(engine, kim, SECRET) is None
     for _ in range(2):
-        set_disabled(engine, ada, True, None)
-    assert task_progress(engine)[0].done == report(engine).judgements == 6
+        set_account_disabled(engine, ada, True, None)
+    assert get_task_progress(engine)[0].done == build_project_report(engine).judgements == 6
 
 
 def test_what_a_withdrawn_annotator_had_opened_is_free_at_once(engine: Engine) -> None:
     add_items(engine, add_task(engine, "pairs", "pair"), pairs(1))
     kim, lee = people(engine, 2)
-    item = next_work(engine, kim, SECRET)
-    assert item is not None and next_work(engine, lee, SECRET) is None
-    set_disabled(engine, kim, True, None)
+    item = assign_next_item(engine, kim, SECRET)
+    assert item is not None and assign_next_item(engine, lee, SECRET) is None
+    set_account_disabled(engine, kim, True, None)
     with pytest.raises(UserError):  # a request that was on its way
-        judge(engine, kim, item.assignment, {"choice": "a"}, "kim")
+        submit_annotation(engine, kim, item.assignment, {"choice": "a"}, "kim")
     assert len(judge_all(engine, lee)) == 1
 
 
@@ -84,11 +94,11 @@ def test_a_late_judgement_counts_when_a_place_becomes_free(engine: Engine) -> No
     task = add_task(engine, "pairs", "pair")
     add_items(engine, task, pairs(2))
     slow, quick, third = people(engine, 3)
-    first = next_work(engine, slow, SECRET, now=0.0)
-    opened = next_work(engine, quick, SECRET, now=LEASE + 1)
+    first = assign_next_item(engine, slow, SECRET, now=0.0)
+    opened = assign_next_item(engine, quick, SECRET, now=LEASE_SECONDS + 1)
     assert opened is not None and opened.prompt == first.prompt
-    assert judge(engine, slow, first.assignment, {"choice": "a"}, "slow", now=LEASE + 2) == "late"
-    skip(engine, quick, opened.assignment, "not my field")
+    assert submit_annotation(engine, slow, first.assignment, {"choice": "a"}, "slow", now=LEASE_SECONDS + 2) == "late"
+    skip_item(engine, quick, opened.assignment, "not my field")
     assert said(engine) == {first.assignment: "a"}
 
     (second,) = judge_all(engine, quick)
@@ -96,8 +106,8 @@ def test_a_late_judgement_counts_when_a_place_becomes_free(engine: Engine) -> No
         connection.execute(update(assignments).where(assignments.c.id == second.assignment).values(state="late"))
         of_item = select(assignments.c.item).where(assignments.c.id == second.assignment).scalar_subquery()
         connection.execute(update(items).where(items.c.id == of_item).values(done=0))
-    assert next_work(engine, third, SECRET) is None, "nobody is asked for a judgement that is there"
-    assert task_progress(engine)[0].done == report(engine).judgements == 2
+    assert assign_next_item(engine, third, SECRET) is None, "nobody is asked for a judgement that is there"
+    assert get_task_progress(engine)[0].done == build_project_report(engine).judgements == 2
 
 
 def test_undo_takes_back_the_last_thing_done(engine: Engine) -> None:
@@ -106,31 +116,31 @@ def test_undo_takes_back_the_last_thing_done(engine: Engine) -> None:
     (person,) = people(engine, 1)
     given = []
     for n in range(3):
-        item = next_work(engine, person, SECRET)
-        judge(engine, person, item.assignment, {"choice": "a"}, f"first {n}")
+        item = assign_next_item(engine, person, SECRET)
+        submit_annotation(engine, person, item.assignment, {"choice": "a"}, f"first {n}")
         given.append(item.assignment)
     one, two, three = given
-    judge(engine, person, one, {"choice": "b"}, "changed")
-    judge(engine, person, one, {"choice": "tie"}, "changed again")
-    four = next_work(engine, person, SECRET)
-    skip(engine, person, four.assignment, "")
+    submit_annotation(engine, person, one, {"choice": "b"}, "changed")
+    submit_annotation(engine, person, one, {"choice": "tie"}, "changed again")
+    four = assign_next_item(engine, person, SECRET)
+    skip_item(engine, person, four.assignment, "")
 
-    undone = undo(engine, person)
+    undone = undo_last_action(engine, person)
     assert undone is not None and (undone.assignment, undone.state) == (four.assignment, "open")
     assert said(engine) == {one: "tie", two: "a", three: "a"}
     for earlier in ("b", "a"):
-        undone = undo(engine, person)
+        undone = undo_last_action(engine, person)
         assert undone is not None and (undone.assignment, undone.state) == (one, "done")
         assert said(engine) == {one: earlier, two: "a", three: "a"}
         assert (
-            open_again(engine, person, one).value["winner"]
-            == open_again(engine, person, one).shown["ab".index(earlier)]
+            reopen_assignment(engine, person, one).value["winner"]
+            == reopen_assignment(engine, person, one).shown["ab".index(earlier)]
         )
-    assert undo(engine, person) and said(engine) == {one: "a", two: "a"}
-    judge(engine, person, three, {"choice": "b"}, "anew")
-    assert undo(engine, person) and undo(engine, person) and said(engine) == {one: "a"}
-    assert undo(engine, person) and said(engine) == {}
-    assert not undo(engine, person)
+    assert undo_last_action(engine, person) and said(engine) == {one: "a", two: "a"}
+    submit_annotation(engine, person, three, {"choice": "b"}, "anew")
+    assert undo_last_action(engine, person) and undo_last_action(engine, person) and said(engine) == {one: "a"}
+    assert undo_last_action(engine, person) and said(engine) == {}
+    assert not undo_last_action(engine, person)
     with engine.connect() as connection:
         assert set(connection.scalars(select(items.c.done))) == {0}
 
@@ -139,33 +149,33 @@ def test_undo_after_a_verdict_was_changed(engine: Engine) -> None:
     add_items(engine, add_task(engine, "pairs", "pair", overlap=2), pairs(1))
     *annotators, adjudicator = people(engine, 3)
     for person, better in zip(annotators, (0, 1), strict=True):
-        item = next_work(engine, person, SECRET)
-        judge(engine, person, item.assignment, {"choice": "ab"[item.shown.index(better)]}, str(person))
-    item, _ = next_dispute(engine, adjudicator, SECRET)
-    judge(engine, adjudicator, item.assignment, {"choice": "a"}, "verdict")
-    judge(engine, adjudicator, item.assignment, {"choice": "b"}, "other verdict")
-    undone = undo(engine, adjudicator)
+        item = assign_next_item(engine, person, SECRET)
+        submit_annotation(engine, person, item.assignment, {"choice": "ab"[item.shown.index(better)]}, str(person))
+    item, _ = assign_next_dispute(engine, adjudicator, SECRET)
+    submit_annotation(engine, adjudicator, item.assignment, {"choice": "a"}, "verdict")
+    submit_annotation(engine, adjudicator, item.assignment, {"choice": "b"}, "other verdict")
+    undone = undo_last_action(engine, adjudicator)
     assert undone is not None and undone.state == VERDICT and said(engine)[item.assignment] == "a"
 
 
 @pytest.mark.parametrize("time", [None, 1.7e9])
 def test_undo_leaves_imported_judgements_alone(engine: Engine, time: float | None) -> None:
     value = {"winner": 1, "both_bad": False, "strength": None}
-    add_judged(engine, "table", [Judgement("pair", pairs(1)[0], "Ann", value, time=time)])
+    import_annotations(engine, "table", [Annotation("pair", pairs(1)[0], "Ann", value, time=time)])
     with engine.connect() as connection:
         ann, assignment = connection.execute(select(assignments.c.person, assignments.c.id)).one()
-    assert not undo(engine, ann) and report(engine).judgements == 1
-    judge(engine, ann, assignment, {"choice": "a"}, "changed")
-    assert undo(engine, ann) and counted(engine)[0][0].value == value
+    assert not undo_last_action(engine, ann) and build_project_report(engine).judgements == 1
+    submit_annotation(engine, ann, assignment, {"choice": "a"}, "changed")
+    assert undo_last_action(engine, ann) and load_valid_annotations(engine)[0][0].value == value
 
 
 def test_sides_stay_where_they_were_when_a_reservation_ends(engine: Engine) -> None:
     """A tab that was left open shows the old order: what is chosen there must not be turned around."""
     add_items(engine, add_task(engine, "pairs", "pair"), pairs(8))
     (person,) = people(engine, 1)
-    old = next_work(engine, person, SECRET, now=0.0)
+    old = assign_next_item(engine, person, SECRET, now=0.0)
     for hours in range(1, 4):
-        again = next_work(engine, person, SECRET, now=hours * 3600.0)
+        again = assign_next_item(engine, person, SECRET, now=hours * 3600.0)
         assert again is not None and (again.assignment, again.shown, again.texts) == (
             old.assignment,
             old.shown,
@@ -177,9 +187,9 @@ def test_a_second_choice_on_the_same_page_is_not_lost(engine: Engine) -> None:
     """The key makes a repeated request harmless; another answer is no repetition."""
     add_items(engine, add_task(engine, "pairs", "pair"), pairs(1))
     (person,) = people(engine, 1)
-    item = next_work(engine, person, SECRET)
+    item = assign_next_item(engine, person, SECRET)
     for choice in ("a", "a", "b", "b"):
-        judge(engine, person, item.assignment, {"choice": choice}, "the page's key")
+        submit_annotation(engine, person, item.assignment, {"choice": choice}, "the page's key")
     assert said(engine) == {item.assignment: "b"}
     with engine.connect() as connection:
         assert connection.scalar(select(func.count()).select_from(judgements)) == 2
@@ -190,19 +200,19 @@ def test_a_judged_item_is_not_skipped_in_silence(engine: Engine) -> None:
     (person,) = people(engine, 1)
     (item,) = judge_all(engine, person)
     with pytest.raises(UserError, match="you have judged this question"):
-        skip(engine, person, item.assignment, "too hard")
+        skip_item(engine, person, item.assignment, "too hard")
 
 
 def test_judgements_keep_the_guideline_that_was_on_the_page(engine: Engine) -> None:
     task = add_task(engine, "pairs", "pair", guideline="old")
     add_items(engine, task, pairs(1))
     (person,) = people(engine, 1)
-    item = next_work(engine, person, SECRET)
+    item = assign_next_item(engine, person, SECRET)
     assert item is not None and item.guideline == "old"
     with engine.begin() as connection:
         connection.execute(guidelines.insert().values(task=task, text="new", created=1.0))
-    judge(engine, person, item.assignment, {"choice": "a", "guideline": str(item.version)}, "first")
-    judge(engine, person, item.assignment, {"choice": "b"}, "second")
+    submit_annotation(engine, person, item.assignment, {"choice": "a", "guideline": str(item.version)}, "first")
+    submit_annotation(engine, person, item.assignment, {"choice": "b"}, "second")
     with engine.connect() as connection:
         query = (
             select(guidelines.c.text)
@@ -227,9 +237,9 @@ def test_an_old_project_s_withdrawn_annotators_are_replaced(tmp_path: Path) -> N
         command.downgrade(config, "0002")
     engine.dispose()
     engine = open_database(str(tmp_path))
-    assert task_progress(engine)[0].done == 0 and len(judge_all(engine, lee)) == 2
-    set_disabled(engine, kim, False, None)
-    assert report(engine).judgements == 4
+    assert get_task_progress(engine)[0].done == 0 and len(judge_all(engine, lee)) == 2
+    set_account_disabled(engine, kim, False, None)
+    assert build_project_report(engine).judgements == 4
 
 
 @pytest.fixture
@@ -250,15 +260,15 @@ def test_settings_of_a_task_that_exists_are_changed_and_said(tmp_path: Path, add
     guideline = tmp_path / "guideline.md"
     guideline.write_text("Be fair.")
     assert add()[0] == 0
-    engine = open_existing(str(tmp_path / "project"))
+    engine = open_existing_database(str(tmp_path / "project"))
     kim, lee = people(engine, 2)
-    assert len(judge_all(engine, kim)) == 2 and next_work(engine, lee, SECRET) is None
+    assert len(judge_all(engine, kim)) == 2 and assign_next_item(engine, lee, SECRET) is None
 
     code, printed = add("--overlap", "3", "--guideline", str(guideline))
     assert (
         code == 0 and "3 annotators judge each" in printed and "0 questions added" in printed and "guideline" in printed
     )
-    item = next_work(engine, lee, SECRET)
+    item = assign_next_item(engine, lee, SECRET)
     assert item is not None and item.guideline == "Be fair.", "done by one of three"
     code, printed = add()
     assert code == 0 and "3 annotators judge each" in printed, "what is not given stays"
@@ -285,12 +295,12 @@ def test_a_pair_is_judged_once_in_whatever_order_the_files_are_given(
 
 def test_fewer_annotators_for_each_item_lose_no_judgement(tmp_path: Path, add: Any) -> None:
     assert add("--overlap", "3")[0] == 0
-    engine = open_existing(str(tmp_path / "project"))
+    engine = open_existing_database(str(tmp_path / "project"))
     kim, lee, ada = people(engine, 3)
     judge_all(engine, kim), judge_all(engine, lee)
     assert "1 annotator judges each" in add("--overlap", "1")[1]
-    assert next_work(engine, ada, SECRET) is None and report(engine).judgements == 4
-    (progress,) = task_progress(engine)
+    assert assign_next_item(engine, ada, SECRET) is None and build_project_report(engine).judgements == 4
+    (progress,) = get_task_progress(engine)
     assert (progress.done, progress.needed) == (2, 2)
 
 
@@ -314,14 +324,14 @@ def test_what_a_task_asks_can_be_said_on_the_command_line(tmp_path: Path, add: A
     """And changed later, as long as it leaves earlier judgements their meaning."""
     rate = ("--task", "rate", "--attributes", "polite, correct")
     assert add(*rate, "--scale", "7", "--labels", "poor, excellent", "--comments")[0] == 0
-    engine = open_existing(str(tmp_path / "project"))
+    engine = open_existing_database(str(tmp_path / "project"))
     options = {"attributes": ["polite", "correct"], "scale": 7, "labels": ["poor", "excellent"], "comments": True}
     with engine.connect() as connection:
         assert list(connection.scalars(select(tasks.c.options))) == [options]
     (kim,) = people(engine, 1)
-    item = next_work(engine, kim, SECRET)
+    item = assign_next_item(engine, kim, SECRET)
     assert item is not None and add("--task", "rate", "--scale", "6")[0] == 0, "nobody has judged yet"
-    judge(
+    submit_annotation(
         engine,
         kim,
         item.assignment,
@@ -336,9 +346,9 @@ def test_what_a_task_asks_can_be_said_on_the_command_line(tmp_path: Path, add: A
 
 def test_categories_can_be_added_while_people_mark(tmp_path: Path, add: Any) -> None:
     assert add("--task", "spans", "--categories", "wrong")[0] == 0
-    engine = open_existing(str(tmp_path / "project"))
+    engine = open_existing_database(str(tmp_path / "project"))
     (kim,) = people(engine, 1)
-    item = next_work(engine, kim, SECRET)
-    judge(engine, kim, item.assignment, {}, "key")
+    item = assign_next_item(engine, kim, SECRET)
+    submit_annotation(engine, kim, item.assignment, {}, "key")
     assert add("--task", "spans", "--categories", "wrong, rude")[0] == 0
     assert "categories cannot change" in add("--task", "spans", "--categories", "rude")[1]

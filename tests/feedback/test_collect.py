@@ -11,12 +11,12 @@ from sqlalchemy import select
 
 from preftune.cli.main import run
 from preftune.data.records import Example, Response
-from preftune.feedback.commands.add import own_judgement
-from preftune.feedback.database import open_existing, secret_key
-from preftune.feedback.people import invite
+from preftune.feedback.commands.add import build_gold_annotation
+from preftune.feedback.database import get_secret_key, open_existing_database
+from preftune.feedback.people import invite_person
 from preftune.feedback.schema import items, persons
-from preftune.feedback.tasks import items_of, merged
-from preftune.feedback.work import judge, next_work
+from preftune.feedback.tasks import examples_to_items, merge_by_prompt
+from preftune.feedback.work import assign_next_item, submit_annotation
 from tests import tiny
 
 
@@ -31,12 +31,14 @@ def test_models_are_compared_from_their_sampled_files(tmp_path: Path, capsys: py
         assert run(["sample", model, *words]) == 0
         files.append(output)
     assert run(["feedback", "add", *files, "--project", project]) == 0
-    engine = open_existing(project)
-    invite(engine, "Kim", "annotator")
+    engine = open_existing_database(project)
+    invite_person(engine, "Kim", "annotator")
     with engine.connect() as connection:
         kim = connection.scalars(select(persons.c.id)).one()
-    while (item := next_work(engine, kim, secret_key(engine))) is not None:
-        judge(engine, kim, item.assignment, {"choice": "a" if item.shown[0] == 0 else "b"}, str(item.assignment))
+    while (item := assign_next_item(engine, kim, get_secret_key(engine))) is not None:
+        submit_annotation(
+            engine, kim, item.assignment, {"choice": "a" if item.shown[0] == 0 else "b"}, str(item.assignment)
+        )
     capsys.readouterr()
     assert run(["feedback", "report", project, "--json"]) == 0
     ratings = json.loads(capsys.readouterr().out)["ladder"]["ratings"]
@@ -49,10 +51,10 @@ def test_models_are_compared_from_their_sampled_files(tmp_path: Path, capsys: py
 def test_pairs_are_of_two_models_where_there_are_several() -> None:
     response = lambda model, number: Response(f"{number} of {model}", meta={"model": model})
     examples = [Example("p", tuple(response(model, n) for n in range(2))) for model in ("a", "b")]
-    (both,) = merged(examples)
+    (both,) = merge_by_prompt(examples)
     assert len(both.responses) == 4
-    assert [{model for _, model in item.responses} for item in items_of([both], "pair")] == [{"a", "b"}] * 4
-    assert len(list(items_of(examples, "pair"))) == 2
+    assert [{model for _, model in item.responses} for item in examples_to_items([both], "pair")] == [{"a", "b"}] * 4
+    assert len(list(examples_to_items(examples, "pair"))) == 2
 
 
 def test_equal_answers_are_no_choice_and_whoever_adds_them_is_told(
@@ -64,7 +66,7 @@ def test_equal_answers_are_no_choice_and_whoever_adds_them_is_told(
     assert run(["feedback", "add", str(file), "--project", project]) == 0
     printed = capsys.readouterr().out
     assert "1 question added" in printed and "2 left out: all answers are equal" in printed
-    with open_existing(project).connect() as connection:
+    with open_existing_database(project).connect() as connection:
         assert connection.scalars(select(items.c.prompt)).all() == ["1?"]
 
 
@@ -81,4 +83,4 @@ def test_what_the_records_prefer_is_how_test_questions_are_judged(
     scores: tuple[int, ...], kind: str, judged: dict[str, Any]
 ) -> None:
     example = Example("p", tuple(Response(str(n), score=float(score)) for n, score in enumerate(scores)))
-    assert own_judgement(example, kind) == judged
+    assert build_gold_annotation(example, kind) == judged

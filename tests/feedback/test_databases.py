@@ -18,17 +18,22 @@ from sqlalchemy import Engine, create_engine, select, text, update
 import preftune.feedback
 from preftune.errors import UserError
 from preftune.feedback import links, stored_items
-from preftune.feedback.database import FILE, backup, newest_events, open_database
-from preftune.feedback.export import records_of, write_judgements, write_records
-from preftune.feedback.imports import add_judged
-from preftune.feedback.judgements import Judgement, counted, judgements_after
-from preftune.feedback.models import set_models, unnamed
+from preftune.feedback.database import DATABASE_FILE, back_up_database, list_recent_events, open_database
+from preftune.feedback.export import build_training_records, write_annotation_table, write_records
+from preftune.feedback.imports import import_annotations
+from preftune.feedback.judgements import Annotation, iter_annotations_after, load_valid_annotations
+from preftune.feedback.models import find_tasks_without_model_names, set_model_names
 from preftune.feedback.new_items import Item, add_items, add_task
-from preftune.feedback.people import create_token, judgements_by, sign_in, user_of_token
-from preftune.feedback.progress import pace
-from preftune.feedback.report import compute, report, state_of, stored
-from preftune.feedback.schema import VERSION, metadata, persons, tasks
-from preftune.feedback.work import VERDICT, judge, next_dispute, next_work
+from preftune.feedback.people import authenticate_api_token, create_api_token, get_annotation_ids_by, sign_in
+from preftune.feedback.progress import compute_pace
+from preftune.feedback.report import (
+    build_project_report,
+    compute_and_cache_results,
+    fingerprint_project,
+    load_cached_results,
+)
+from preftune.feedback.schema import SCHEMA_VERSION, metadata, persons, tasks
+from preftune.feedback.work import VERDICT, assign_next_dispute, assign_next_item, submit_annotation
 from tests.feedback.projects import pairs, people
 
 
@@ -36,17 +41,25 @@ def test_judgements_from_elsewhere_and_their_verdict(engine: Engine) -> None:
     value = lambda winner: {"winner": winner, "both_bad": False, "strength": None}
     item = pairs(1)[0]
     said = [
-        Judgement("pair", item, "Ann", value(1)),
-        Judgement("pair", item, "Bo", value(1)),
-        Judgement("pair", item, "Ann", value(0)),
+        Annotation("pair", item, "Ann", value(1)),
+        Annotation("pair", item, "Bo", value(1)),
+        Annotation("pair", item, "Ann", value(0)),
     ]
-    assert add_judged(engine, "table", said) == (3, 0) and add_judged(engine, "table", said) == (0, 3)
+    assert import_annotations(engine, "table", said) == (3, 0) and import_annotations(engine, "table", said) == (0, 3)
     (adjudicator,) = people(engine, 1)
-    assert next_work(engine, adjudicator, b"any") is None, "nobody judges imported items again"
-    work, _ = next_dispute(engine, adjudicator, b"any")
-    assert work is not None and judge(engine, adjudicator, work.assignment, {"choice": "a"}, "decided") == VERDICT
-    assert len(records_of(engine, None, "adjudicated")[0]) == 1 and report(engine).disputes is not None
-    assert judgements_by(engine, adjudicator) == {one.id for one in counted(engine)[0] if one.is_verdict}
+    assert assign_next_item(engine, adjudicator, b"any") is None, "nobody judges imported items again"
+    work, _ = assign_next_dispute(engine, adjudicator, b"any")
+    assert (
+        work is not None
+        and submit_annotation(engine, adjudicator, work.assignment, {"choice": "a"}, "decided") == VERDICT
+    )
+    assert (
+        len(build_training_records(engine, None, "adjudicated")[0]) == 1
+        and build_project_report(engine).disputes is not None
+    )
+    assert get_annotation_ids_by(engine, adjudicator) == {
+        one.id for one in load_valid_annotations(engine)[0] if one.is_verdict
+    }
 
 
 def test_gold_items_come_first_where_pairs_are_drawn(engine: Engine) -> None:
@@ -55,11 +68,13 @@ def test_gold_items_come_first_where_pairs_are_drawn(engine: Engine) -> None:
     add_items(engine, task, [*pairs(4), Item("gold", [("yes", "model-one"), ("no", "model-two")], gold=right)])
     (person,) = people(engine, 1)
     prompts = []
-    while (work := next_work(engine, person, b"any")) is not None:
+    while (work := assign_next_item(engine, person, b"any")) is not None:
         prompts.append(work.prompt)
-        judge(engine, person, work.assignment, {"choice": "a" if work.shown[0] == 0 else "b"}, str(work.assignment))
+        submit_annotation(
+            engine, person, work.assignment, {"choice": "a" if work.shown[0] == 0 else "b"}, str(work.assignment)
+        )
     assert prompts[0] == "gold" and len(set(prompts)) == 5
-    assert [(one.first, one.won, one.lost) for one in report(engine).duels] == [("model-one", 4, 0)]
+    assert [(one.first, one.won, one.lost) for one in build_project_report(engine).duels] == [("model-one", 4, 0)]
 
 
 def test_crowd_workers_who_come_at_once_fill_the_places_and_no_more(engine: Engine) -> None:
@@ -67,32 +82,34 @@ def test_crowd_workers_who_come_at_once_fill_the_places_and_no_more(engine: Engi
     (admin,) = people(engine, 1)
     task = add_task(engine, "crowd task", "pair")
     add_items(engine, task, pairs(3))
-    token = links.open_link(engine, "crowd", admin, places=3, wanted=1, of_tasks=[task], code="C")
+    token = links.create_join_link(engine, "crowd", admin, places=3, wanted=1, of_tasks=[task], code="C")
 
     def come(name: str) -> str:
         try:
-            return links.come(engine, token, "", name)
+            return links.join_by_link(engine, token, "", name)
         except UserError as error:
             return error.what
 
     with ThreadPoolExecutor(12) as pool:
         said = list(pool.map(come, [f"worker {n % 6}" for n in range(12)]))
     assert said.count("everybody who was needed has joined") == 6
-    (link,) = links.all_links(engine)
+    (link,) = links.list_join_links(engine)
     assert len(link.visitors) == 3 and link.tasks == ("crowd task",)
     worker = link.visitors[0].id
-    work = next_work(engine, worker, b"any")
-    judge(engine, worker, work.assignment, {"choice": "a"}, "key")
-    share = links.share(engine, worker)
+    work = assign_next_item(engine, worker, b"any")
+    submit_annotation(engine, worker, work.assignment, {"choice": "a"}, "key")
+    share = links.get_worker_progress(engine, worker)
     assert (
         share is not None
         and share.complete
-        and [one["annotator"] for one in judgements_after(engine)] == [link.visitors[0].name]
+        and [one["annotator"] for one in iter_annotations_after(engine)] == [link.visitors[0].name]
     )
-    assert [one.details for one in newest_events(engine) if one.what == links.CAME] == [{"link": "crowd"}] * 3
+    assert [one.details for one in list_recent_events(engine) if one.what == links.JOINED_BY_LINK_EVENT] == [
+        {"link": "crowd"}
+    ] * 3
     with engine.begin() as connection:
         connection.execute(update(persons).where(persons.c.id == admin).values(role="admin"))
-    assert user_of_token(engine, create_token(engine, "program", admin)) is not None
+    assert authenticate_api_token(engine, create_api_token(engine, "program", admin)) is not None
 
 
 def test_three_processes_open_an_empty_database_together(postgres: str) -> None:
@@ -131,55 +148,59 @@ def test_a_zero_character_is_stored_as_a_sign_that_can_be_seen(engine: Engine) -
     assert add_items(engine, task, [Item("que\0stion", [("an\0swer", "mod\0el")])]) == (1, 0)
     assert add_items(engine, task, [Item("que\0stion", [("an\0swer", "mod\0el")])]) == (0, 1)
     (person,) = people(engine, 1)
-    work = next_work(engine, person, b"any")
+    work = assign_next_item(engine, person, b"any")
     assert work is not None and work.texts == ("an\ufffdswer",)
-    judge(engine, person, work.assignment, {"text": "bet\0ter"}, "k\0ey")
+    submit_annotation(engine, person, work.assignment, {"text": "bet\0ter"}, "k\0ey")
     assert sign_in(engine, "nob\0ody", "pass\0word") is None
 
 
-def judged(winner: int | None, who: str = "Ann", time: float | None = None, turned: bool = False) -> Judgement:
+def judged(winner: int | None, who: str = "Ann", time: float | None = None, turned: bool = False) -> Annotation:
     item = Item("Name a fruit.", [("Plum.", "one"), ("Pear.", "two")][:: -1 if turned else 1])
-    return Judgement("pair", item, who, {"winner": winner, "both_bad": False, "strength": None}, time=time)
+    return Annotation("pair", item, who, {"winner": winner, "both_bad": False, "strength": None}, time=time)
 
 
 def winners(engine: Engine) -> list[tuple[str, str]]:
-    return [(one.annotator, one.texts[one.value["winner"]]) for one in counted(engine)[0]]
+    return [(one.annotator, one.texts[one.value["winner"]]) for one in load_valid_annotations(engine)[0]]
 
 
 def test_the_newest_judgement_of_a_person_counts(engine: Engine) -> None:
     """By time where the file has it, else by the order of the rows; older ones stay in the history and are never added twice."""
     both = [judged(1, time=200.0), judged(0, time=100.0)]
-    assert add_judged(engine, "dated", both) == (2, 0) and winners(engine) == [("Ann", "Pear.")]
-    assert add_judged(engine, "dated", both) == (0, 2), "the same file again"
-    assert add_judged(engine, "dated", [judged(0, time=150.0)]) == (0, 1), "an older export"
-    assert add_judged(engine, "dated", [judged(0, time=300.0)]) == (1, 0) and winners(engine) == [("Ann", "Plum.")]
-    assert counted(engine)[1] == {"replaced by a newer one": 2}
+    assert import_annotations(engine, "dated", both) == (2, 0) and winners(engine) == [("Ann", "Pear.")]
+    assert import_annotations(engine, "dated", both) == (0, 2), "the same file again"
+    assert import_annotations(engine, "dated", [judged(0, time=150.0)]) == (0, 1), "an older export"
+    assert import_annotations(engine, "dated", [judged(0, time=300.0)]) == (1, 0) and winners(engine) == [
+        ("Ann", "Plum.")
+    ]
+    assert load_valid_annotations(engine)[1] == {"replaced by a newer one": 2}
 
 
 def test_the_last_row_counts_where_there_are_no_times(engine: Engine) -> None:
     rows = [judged(0), judged(1), judged(0)]
-    assert add_judged(engine, "plain", rows) == (3, 0) and add_judged(engine, "plain", rows) == (0, 3)
+    assert import_annotations(engine, "plain", rows) == (3, 0) and import_annotations(engine, "plain", rows) == (0, 3)
     assert winners(engine) == [("Ann", "Plum.")]
-    assert add_judged(engine, "plain", [judged(1), judged(1)]) == (1, 1) and winners(engine) == [("Ann", "Pear.")]
+    assert import_annotations(engine, "plain", [judged(1), judged(1)]) == (1, 1) and winners(engine) == [
+        ("Ann", "Pear.")
+    ]
 
 
 def test_two_responses_in_the_other_order_are_the_same_item(engine: Engine) -> None:
-    assert add_judged(engine, "pairs", [judged(0), judged(1, "Bo", turned=True)]) == (2, 0)
-    assert add_judged(engine, "pairs", [judged(0, "Cy", turned=True)]) == (1, 0)
+    assert import_annotations(engine, "pairs", [judged(0), judged(1, "Bo", turned=True)]) == (2, 0)
+    assert import_annotations(engine, "pairs", [judged(0, "Cy", turned=True)]) == (1, 0)
     assert winners(engine) == [("Ann", "Plum."), ("Bo", "Plum."), ("Cy", "Pear.")]
-    assert report(engine).agreements[0].items == 1
+    assert build_project_report(engine).agreements[0].items == 1
 
 
 def test_one_person_has_one_name(engine: Engine) -> None:
-    add_judged(engine, "pairs", [judged(0, "Bob")])
-    add_judged(engine, "pairs", [judged(1, "bob "), judged(1, "Zoë")])
+    import_annotations(engine, "pairs", [judged(0, "Bob")])
+    import_annotations(engine, "pairs", [judged(1, "bob "), judged(1, "Zoë")])
     assert sorted(winners(engine)) == [("Bob", "Pear."), ("Zoë", "Pear.")]
 
 
 def test_a_longer_export_goes_to_the_same_task(engine: Engine) -> None:
-    rating = Judgement("rate", Item("Hi", [("Hello.", None)]), "Ann", {"scores": [{"good": 4.0}]})
-    assert add_judged(engine, "export", [judged(0)]) == (1, 0)
-    assert add_judged(engine, "export", [judged(0), rating, judged(1)._replace(question="honest")]) == (2, 1)
+    rating = Annotation("rate", Item("Hi", [("Hello.", None)]), "Ann", {"scores": [{"good": 4.0}]})
+    assert import_annotations(engine, "export", [judged(0)]) == (1, 0)
+    assert import_annotations(engine, "export", [judged(0), rating, judged(1)._replace(question="honest")]) == (2, 1)
     with engine.connect() as connection:
         assert set(connection.scalars(select(tasks.c.name))) == {"export", "export: rate", "export: honest"}
 
@@ -193,12 +214,12 @@ def test_the_pages_of_who_runs_the_project(engine: Engine, tmp_path: Path) -> No
         [Item("一个问题 100%", [("yes", None), ("no", None)]), Item("other", [("left", None), ("right", None)])],
     )
     (person,) = people(engine, 1)
-    work = next_work(engine, person, b"any")
-    judge(engine, person, work.assignment, {"choice": "a"}, "one", 10)
-    found = pace(engine)
+    work = assign_next_item(engine, person, b"any")
+    submit_annotation(engine, person, work.assignment, {"choice": "a"}, "one", 10)
+    found = compute_pace(engine)
     assert sum(count for _, count in found.days) == found.people[0].judged == 1 and list(found.seconds.values()) == [10]
-    assert [stored_items.find(engine, text)[0] for text in ("问题", "100%", "LEFT", "nothing")] == [1, 1, 1, 0]
-    assert [stored_items.find(engine, state=state)[0] for state in get_args(stored_items.State)] == [
+    assert [stored_items.search_items(engine, text)[0] for text in ("问题", "100%", "LEFT", "nothing")] == [1, 1, 1, 0]
+    assert [stored_items.search_items(engine, state=state)[0] for state in get_args(stored_items.ItemState)] == [
         1,
         0,
         1,
@@ -208,29 +229,29 @@ def test_the_pages_of_who_runs_the_project(engine: Engine, tmp_path: Path) -> No
         0,
         0,
     ]
-    assert [one.task for one in unnamed(engine)] == [task]
-    set_models(engine, task, ["x", "y"], None)
+    assert [one.task for one in find_tasks_without_model_names(engine)] == [task]
+    set_model_names(engine, task, ["x", "y"], None)
     for _ in range(2):
-        compute(engine)
-    kept = stored(engine)
-    assert kept is not None and kept.state == state_of(engine) and len(kept.report.duels) == 1
+        compute_and_cache_results(engine)
+    kept = load_cached_results(engine)
+    assert kept is not None and kept.state == fingerprint_project(engine) and len(kept.report.duels) == 1
     assert (
-        write_judgements(engine, str(tmp_path / "votes.csv"))
+        write_annotation_table(engine, str(tmp_path / "votes.csv"))
         == write_records(engine, str(tmp_path / "pairs.jsonl"))
         == 1
     )
-    (judged_item,) = stored_items.find(engine, "问题")[1]
-    stored_items.ask_more(engine, judged_item.id, None)
-    stored_items.set_removed(engine, judged_item.id, True, None)
-    assert stored_items.find(engine, state="deleted")[0] == 1 and counted(engine)[0] == []
-    assert len(stored_items.whole(engine, judged_item.id).votes) == 1
+    (judged_item,) = stored_items.search_items(engine, "问题")[1]
+    stored_items.request_more_annotations(engine, judged_item.id, None)
+    stored_items.set_item_removed(engine, judged_item.id, True, None)
+    assert stored_items.search_items(engine, state="deleted")[0] == 1 and load_valid_annotations(engine)[0] == []
+    assert len(stored_items.load_item_details(engine, judged_item.id).votes) == 1
 
 
 def test_the_backup_of_a_server_is_its_own_command(tmp_path: Path) -> None:
     pytest.importorskip("psycopg")
     server = create_engine("postgresql+psycopg://ann:secret@127.0.0.1:1/feedback")
     with pytest.raises(UserError, match="own backups") as told:
-        backup(server, tmp_path / "copy")
+        back_up_database(server, tmp_path / "copy")
     assert "'postgresql://ann@127.0.0.1:1/feedback'" in told.value.fix and "secret" not in told.value.fix
 
 
@@ -240,7 +261,7 @@ def test_the_backup_of_a_server_is_its_own_command(tmp_path: Path) -> None:
 def test_an_old_project_is_brought_up_to_date(tmp_path: Path) -> None:
     config = Config()
     config.set_main_option("script_location", str(Path(preftune.feedback.__path__[0]) / "migrations"))
-    old = create_engine(f"sqlite:///{tmp_path / FILE}")
+    old = create_engine(f"sqlite:///{tmp_path / DATABASE_FILE}")
     with old.connect() as connection:
         config.attributes["connection"] = connection
         command.upgrade(config, "0001")
@@ -248,7 +269,7 @@ def test_an_old_project_is_brought_up_to_date(tmp_path: Path) -> None:
         connection.commit()
 
     with open_database(str(tmp_path)).connect() as connection:
-        assert connection.scalar(text("SELECT version_num FROM alembic_version")) == VERSION
+        assert connection.scalar(text("SELECT version_num FROM alembic_version")) == SCHEMA_VERSION
         assert connection.scalar(text("SELECT value FROM settings WHERE name = 'kept'")) == "yes"
         assert compare_metadata(MigrationContext.configure(connection), metadata) == []
 

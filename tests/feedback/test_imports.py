@@ -14,17 +14,17 @@ import pytest
 
 from benchmarks.published import judges
 from preftune.cli.main import run
-from preftune.data.annotators import alpha_of_moments, item_moments
-from preftune.feedback.database import open_existing
+from preftune.data.annotators import alpha_from_moments, compute_item_moments
+from preftune.feedback.database import open_existing_database
 from preftune.feedback.importers.published import MQM_POINTS
-from preftune.feedback.importers.read import read_judgements
-from preftune.feedback.judgements import Judgement, counted
+from preftune.feedback.importers.read import read_annotation_files
+from preftune.feedback.judgements import Annotation, load_valid_annotations
 from tests.feedback.test_agreement import FOUR, krippendorff_alpha
 
 
-def imported(project: Path, *files: Path | str) -> list[Judgement]:
+def imported(project: Path, *files: Path | str) -> list[Annotation]:
     assert run(["feedback", "import", *map(str, files), "--project", str(project)]) == 0
-    found, unused = counted(open_existing(str(project)))
+    found, unused = load_valid_annotations(open_existing_database(str(project)))
     assert not unused.keys() - {"replaced by a newer one"}
     return found
 
@@ -124,19 +124,21 @@ def test_errors_are_marked_where_the_raters_marked_them(shared_data: Path, tmp_p
 def test_a_judge_keeps_its_name_and_the_models_theirs(shared_data: Path, tmp_path: Path) -> None:
     file = shared_data / "alpaca_eval" / "annotations_weighted_gpt4_turbo.jsonl.gz"
     assert run(["feedback", "import", str(file), "--limit", "40", "--project", str(tmp_path)]) == 0
-    found, _ = counted(open_existing(str(tmp_path)))
+    found, _ = load_valid_annotations(open_existing_database(str(tmp_path)))
     assert len(found) == 40 and len({one.annotator for one in found}) == 1 and "gpt4" in found[0].annotator
     assert all(None not in one.models for one in found)
 
 
 def test_alpha_from_moments_is_that_of_the_coincidence_matrix() -> None:
-    assert alpha_of_moments(item_moments(FOUR).sum(0)) == pytest.approx(krippendorff_alpha(FOUR, "interval"), abs=1e-12)
-    assert np.isnan(alpha_of_moments(item_moments([[1, 1], [1, 1]]).sum(0)))
+    assert alpha_from_moments(compute_item_moments(FOUR).sum(0)) == pytest.approx(
+        krippendorff_alpha(FOUR, "interval"), abs=1e-12
+    )
+    assert np.isnan(alpha_from_moments(compute_item_moments([[1, 1], [1, 1]]).sum(0)))
 
 
 def test_columns_of_a_known_data_set_that_say_nothing_are_named(shared_data: Path, tmp_path: Path) -> None:
     first = gzip.decompress((shared_data / "mqm" / "zhen_3raters.jsonl.gz").read_bytes()).partition(b"\n")[0]
-    found = read_judgements([str(rows(tmp_path / "errors.jsonl", {**json.loads(first), "mood": "good"}))]).account
+    found = read_annotation_files([str(rows(tmp_path / "errors.jsonl", {**json.loads(first), "mood": "good"}))]).account
     assert (
         "mood" in found.unused
         and {"source", "target", "severity"} <= found.used.keys()

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, select, update
 
-from preftune.feedback.export import records_of
-from preftune.feedback.imports import add_judged
-from preftune.feedback.judgements import Judgement, counted, learned_from
+from preftune.feedback.export import build_training_records
+from preftune.feedback.imports import import_annotations
+from preftune.feedback.judgements import Annotation, load_valid_annotations, summarize_annotations_by_task
 from preftune.feedback.new_items import Item, add_items, add_task
-from preftune.feedback.people import set_disabled
-from preftune.feedback.progress import pace, task_progress
-from preftune.feedback.report import report
+from preftune.feedback.people import set_account_disabled
+from preftune.feedback.progress import compute_pace, get_task_progress
+from preftune.feedback.report import build_project_report
 from preftune.feedback.schema import assignments, judgements
-from preftune.feedback.stored_items import ask_more, set_removed
-from preftune.feedback.work import judge, next_dispute, next_work, skip, undo
+from preftune.feedback.stored_items import request_more_annotations, set_item_removed
+from preftune.feedback.work import assign_next_dispute, assign_next_item, skip_item, submit_annotation, undo_last_action
 from tests.feedback.projects import pairs, people
 
 RIGHT = {"winner": 0, "both_bad": False, "strength": None}
@@ -25,9 +25,11 @@ RIGHT = {"winner": 0, "both_bad": False, "strength": None}
 
 def vote(engine: Engine, person: int, better: int | None, task: int | None = None) -> int:
     """Judge the next item: the response of this number is better, None is a tie."""
-    work = next_work(engine, person, b"any", task)
+    work = assign_next_item(engine, person, b"any", task)
     choice = "tie" if better is None else "ab"[work.shown.index(better)]
-    judge(engine, person, work.assignment, {"choice": choice}, f"{person}-{work.assignment}-{time.monotonic()}", 10.0)
+    submit_annotation(
+        engine, person, work.assignment, {"choice": choice}, f"{person}-{work.assignment}-{time.monotonic()}", 10.0
+    )
     return work.assignment
 
 
@@ -46,27 +48,29 @@ def test_everything_at_once(engine: Engine) -> None:
     for person, said in ((ann, (0, 0, 0, 1)), (bo, (0, None, 1, 0)), (cy, (1, "skip", 1, 0))):
         for better in said:
             if better == "skip":
-                work = next_work(engine, person, b"any")
-                skip(engine, person, work.assignment, "")
+                work = assign_next_item(engine, person, b"any")
+                skip_item(engine, person, work.assignment, "")
             else:
                 vote(engine, person, better)  # type: ignore[arg-type]
-    (before,) = report(engine).duels
+    (before,) = build_project_report(engine).duels
     assert (before.first, before.won, before.tied, before.lost) == ("model-one", 6, 1, 4)
     assert before.rate == pytest.approx((2 / 3 + 1.5 / 2 + 1 / 3 + 2 / 3) / 4), (
         "each question counts as much as another"
     )
-    set_removed(engine, counted(engine)[0][2].item_id, True, None)
-    set_disabled(engine, cy, True, None)
+    set_item_removed(engine, load_valid_annotations(engine)[0][2].item_id, True, None)
+    set_account_disabled(engine, cy, True, None)
 
-    found = report(engine)
+    found = build_project_report(engine)
     assert found.judgements == 6 and found.unused == {"the item was deleted": 3, "the annotator was withdrawn": 2}
     (duel,), (agreed,) = found.duels, found.agreements
     assert (duel.first, duel.won, duel.tied, duel.lost, duel.rate) == ("model-one", 4, 1, 1, 0.75)
     assert (agreed.items, agreed.raw) == (3, pytest.approx(1 / 3))
     assert [(one.name, one.judgements) for one in found.annotators] == [("person 0", 3), ("person 1", 3)]
-    (progress,) = task_progress(engine)
+    (progress,) = get_task_progress(engine)
     assert (progress.done, progress.needed) == (6, 9)
-    outcomes = lambda way: [[one.outcome for one in record.comparisons] for record in records_of(engine, None, way)[0]]
+    outcomes = lambda way: [
+        [one.outcome for one in record.comparisons] for record in build_training_records(engine, None, way)[0]
+    ]
     assert outcomes("soft") == [[1, 1], [1, 0.5], [0, 1]] and outcomes("majority") == [[1], [1]]
 
 
@@ -74,18 +78,18 @@ def test_an_answer_that_was_taken_back_is_one_judgement_and_not_two(engine: Engi
     add_items(engine, add_task(engine, "pairs", "pair"), pairs(2))
     (person,) = people(engine, 1)
     vote(engine, person, 0)
-    assert undo(engine, person) and counted(engine)[1] == {"taken back": 1}
+    assert undo_last_action(engine, person) and load_valid_annotations(engine)[1] == {"taken back": 1}
     vote(engine, person, 0)
-    assert counted(engine)[1] == {"replaced by a newer one": 1}
+    assert load_valid_annotations(engine)[1] == {"replaced by a newer one": 1}
 
 
 def test_an_undone_change_brings_everything_back_that_was_said(engine: Engine) -> None:
     add_items(engine, add_task(engine, "pairs", "pair", options={"comments": True}), pairs(1))
     (person,) = people(engine, 1)
     assignment = vote(engine, person, 0)
-    judge(engine, person, assignment, {"choice": "a", "comment": "first"}, "said", 10.0)
-    judge(engine, person, assignment, {"choice": "tie", "comment": "second"}, "changed", 99.0)
-    undo(engine, person)
+    submit_annotation(engine, person, assignment, {"choice": "a", "comment": "first"}, "said", 10.0)
+    submit_annotation(engine, person, assignment, {"choice": "tie", "comment": "second"}, "changed", 99.0)
+    undo_last_action(engine, person)
     with engine.connect() as connection:
         _, first, _, last = connection.execute(select(judgements).order_by(judgements.c.id)).all()
     assert (last.value, last.seconds, last.comment, last.guideline) == (
@@ -101,14 +105,16 @@ def test_a_withdrawn_annotator_s_kept_judgements_count_nowhere(engine: Engine) -
     add_items(engine, add_task(engine, "pairs", "pair"), pairs(1))
     ann, bo, adjudicator = people(engine, 3)
     first = vote(engine, ann, 0)
-    ask_more(engine, counted(engine)[0][0].item_id, None)
+    request_more_annotations(engine, load_valid_annotations(engine)[0][0].item_id, None)
     vote(engine, bo, 1)
-    assert [(one.won, one.lost) for one in report(engine).duels] == [(1, 1)]
-    assert next_dispute(engine, adjudicator, b"any")[1] == 1 and undo(engine, ann).assignment == first
+    assert [(one.won, one.lost) for one in build_project_report(engine).duels] == [(1, 1)]
+    assert (
+        assign_next_dispute(engine, adjudicator, b"any")[1] == 1 and undo_last_action(engine, ann).assignment == first
+    )
     vote(engine, ann, 0)
-    set_disabled(engine, ann, True, None)
-    assert [(one.first, one.won, one.lost) for one in report(engine).duels] == [("model-two", 1, 0)]
-    assert [one.name for one in pace(engine).people] == ["person 1"]
+    set_account_disabled(engine, ann, True, None)
+    assert [(one.first, one.won, one.lost) for one in build_project_report(engine).duels] == [("model-two", 1, 0)]
+    assert [one.name for one in compute_pace(engine).people] == ["person 1"]
 
 
 def test_a_task_s_report_has_its_own_annotators(engine: Engine) -> None:
@@ -119,10 +125,12 @@ def test_a_task_s_report_has_its_own_annotators(engine: Engine) -> None:
     vote(engine, ann, 0)
     add_items(engine, other, pairs(1))
     vote(engine, bo, 0, other)
-    assert [one.name for one in report(engine, "other").annotators] == ["person 1"]
-    assert [(one.name, one.researcher) for one in report(engine, "tested").annotators] == [("person 0", 1)]
-    set_disabled(engine, ann, True, None)
-    assert [one.name for one in report(engine).annotators] == ["person 1"]
+    assert [one.name for one in build_project_report(engine, "other").annotators] == ["person 1"]
+    assert [(one.name, one.researcher) for one in build_project_report(engine, "tested").annotators] == [
+        ("person 0", 1)
+    ]
+    set_account_disabled(engine, ann, True, None)
+    assert [one.name for one in build_project_report(engine).annotators] == ["person 1"]
 
 
 def test_points_of_different_scales_have_no_mean(engine: Engine) -> None:
@@ -131,13 +139,13 @@ def test_points_of_different_scales_have_no_mean(engine: Engine) -> None:
         task = add_task(engine, name, "rate", options={"scale": scale, "attributes": ["good"]})
         add_items(engine, task, [Item(name, [("answer", "ours")])])
     (person,) = people(engine, 1)
-    while (work := next_work(engine, person, b"any")) is not None:
-        judge(engine, person, work.assignment, {"good_0": "4"}, str(work.assignment))
-    assert {(one.attribute, one.value, one.judgements) for one in report(engine).means} == {
+    while (work := assign_next_item(engine, person, b"any")) is not None:
+        submit_annotation(engine, person, work.assignment, {"good_0": "4"}, str(work.assignment))
+    assert {(one.attribute, one.value, one.judgements) for one in build_project_report(engine).means} == {
         ("good (1-5)", 4, 1),
         ("good (1-10)", 4, 1),
     }
-    assert [one.attribute for one in report(engine, "stars").means] == ["good"]
+    assert [one.attribute for one in build_project_report(engine, "stars").means] == ["good"]
 
 
 def test_test_items_bring_no_project_nearer_to_its_end(engine: Engine) -> None:
@@ -153,7 +161,7 @@ def test_test_items_bring_no_project_nearer_to_its_end(engine: Engine) -> None:
     with engine.begin() as connection:
         connection.execute(update(assignments).values(expires=now - 1.5 * 86400))
     vote(engine, person, 0)
-    found = pace(engine, time.time())
+    found = compute_pace(engine, time.time())
     assert (found.people[0].judged, list(found.recent)) == (4, [1])
 
 
@@ -170,8 +178,8 @@ def test_annotators_who_answer_in_part_or_contradict_each_other_become_one_recor
     engine: Engine, kind: str, said: list[dict[str, Any]], expected: Any
 ) -> None:
     item = Item("question", [("one\ntwo", None)], {"cut": [0]})
-    add_judged(engine, "imported", [Judgement(kind, item, f"{n}", value) for n, value in enumerate(said)])
-    records, unused = records_of(engine)
+    import_annotations(engine, "imported", [Annotation(kind, item, f"{n}", value) for n, value in enumerate(said)])
+    records, unused = build_training_records(engine)
     assert bool(unused) == (expected is None) and len(records) == (expected is not None)
     for response in (record.responses[0] for record in records):
         assert (response.score if kind == "rate" else [step.label for step in response.steps]) == expected
@@ -183,7 +191,7 @@ def test_a_tie_agrees_half_with_a_researcher_who_prefers_one_answer(engine: Engi
     (ann,) = people(engine, 1)
     for better in (0, 0, None, 1):
         vote(engine, ann, better)
-    (row,) = report(engine).annotators
+    (row,) = build_project_report(engine).annotators
     assert row.researcher == (1 + 1 + 0.5 + 0) / 4
 
 
@@ -191,10 +199,10 @@ def test_a_model_names_only_those_from_whom_it_learned(engine: Engine) -> None:
     for name in ("first", "second"):
         add_items(engine, add_task(engine, name, "pair"), pairs(2))
     ann, bo = people(engine, 2)
-    first, second = (task.id for task in task_progress(engine))
+    first, second = (task.id for task in get_task_progress(engine))
     for person, task in ((ann, first), (bo, first), (bo, second), (bo, second)):
         vote(engine, person, 0, task)
-    ids = [one.id for one in counted(engine)[0]]
-    named = lambda ids: [(one.task, one.judgements, one.people) for one in learned_from(engine, ids)]
+    ids = [one.id for one in load_valid_annotations(engine)[0]]
+    named = lambda ids: [(one.task, one.judgements, one.people) for one in summarize_annotations_by_task(engine, ids)]
     assert named({*ids}) == [("first", 2, ("person 0", "person 1")), ("second", 2, ("person 1",))]
     assert named({ids[0], ids[3]}) == [("first", 1, ("person 0",)), ("second", 1, ("person 1",))]

@@ -9,8 +9,8 @@ import pytest
 
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.feedback.kinds import KINDS, ShownItem, passages
-from preftune.feedback.methods import suggestions
+from preftune.feedback.kinds import KINDS, ShownItem, format_marked_passages
+from preftune.feedback.methods import suggest_methods
 
 TEXT = "the cat and the 🥚 of\nthe cat [2] #2"
 
@@ -54,7 +54,7 @@ def test_stored_marks_come_back_as_the_same_places() -> None:
         for end in range(start + 1, len(TEXT) + 1):
             if TEXT[start:end].strip() == TEXT[start:end]:
                 spans = [{"start": start, "end": end, "category": "wrong"}]
-                assert places(passages_wrong=passages(spans, TEXT, "wrong")) == [(start, end)]
+                assert places(passages_wrong=format_marked_passages(spans, TEXT, "wrong")) == [(start, end)]
 
 
 @pytest.mark.parametrize(
@@ -77,9 +77,9 @@ def test_a_written_text_keeps_its_indentation() -> None:
 def test_frames_in_a_picture_are_shares_of_its_size() -> None:
     frame = {"left": 0.25, "top": 0.1, "width": 0.5, "height": 0.3333, "category": "wrong"}
     assert read("spans", PICTURE, spans=json.dumps([frame, frame])) == {"spans": [frame]}
-    assert read("spans", PICTURE, passages_wrong=passages([frame], PICTURE, "wrong")) == {"spans": [frame]}, (
-        "as a form without script"
-    )
+    assert read("spans", PICTURE, passages_wrong=format_marked_passages([frame], PICTURE, "wrong")) == {
+        "spans": [frame]
+    }, "as a form without script"
     for odd in ({"width": 0.8}, {"left": -0.1}, {"height": 0}, {"category": "odd"}, {"top": "0"}):
         with pytest.raises(UserError, match="does not lie in the picture"):
             read("spans", PICTURE, spans=json.dumps([frame | odd]))
@@ -95,5 +95,5 @@ def test_frames_in_a_picture_are_shares_of_its_size() -> None:
 )
 def test_the_best_answers_are_never_called_bad(scores: list[int], good: int | None) -> None:
     records = [Example(f"question {n}", (Response("a", score=float(score)),)) for n, score in enumerate(scores)]
-    labels = [[one.responses[0].label for one in suggestion.records] for suggestion in suggestions(records)]
+    labels = [[one.responses[0].label for one in suggestion.records] for suggestion in suggest_methods(records)]
     assert labels == ([] if good is None else [[score in sorted(scores)[-good:] for score in scores]])

@@ -12,16 +12,16 @@ from scipy.special import expit
 from scipy.stats import t
 from statsmodels.stats.weightstats import DescrStatsW
 
-from preftune.evaluation.ratings import ModelComparison, mean_scores, win_rate
-from preftune.feedback.models import battles, duels, means
+from preftune.evaluation.ratings import ModelComparison, estimate_mean_scores, estimate_win_rate
+from preftune.feedback.models import compute_head_to_head, compute_model_means, extract_model_comparisons
 from preftune.feedback.new_items import Item
-from preftune.feedback.report import report_of
+from preftune.feedback.report import build_report_from_votes
 from tests.feedback.test_export import items, on, said, vote
 
 
 def test_independent_ratings_have_student_s_interval() -> None:
     scores = np.random.default_rng(0).integers(1, 6, 200).astype(float)
-    (found,) = mean_scores(scores.tolist(), ["x"] * 200, list(range(200)), list(range(200))).values()
+    (found,) = estimate_mean_scores(scores.tolist(), ["x"] * 200, list(range(200)), list(range(200))).values()
     assert found[1:3] == pytest.approx(DescrStatsW(scores).tconfint_mean(), abs=1e-4)
 
 
@@ -38,7 +38,7 @@ def rated(
 
 def test_means_are_those_of_the_mixed_model_of_statsmodels() -> None:
     scores, models, who, what = rated(np.random.default_rng(0), 6, 0.5, 0.8)
-    found = mean_scores(scores, models, who, what)
+    found = estimate_mean_scores(scores, models, who, what)
     peer = sm.MixedLM(np.array(scores), np.array([[one == "x", one == "y"] for one in models], dtype=float), who).fit()
     assert [found["x"].value, found["y"].value] == pytest.approx(peer.fe_params, abs=1e-3)
 
@@ -55,19 +55,19 @@ def test_strict_people_who_judged_one_model_do_not_make_the_other_the_best(
             np.mean([score for score, model in zip(scores, models, strict=True) if model == name]) for name in "xy"
         ]
         plain.append(by_model[1] - by_model[0] - gap)
-        best.append(any(one.is_best for one in mean_scores(scores, models, who, what).values()))
+        best.append(any(one.is_best for one in estimate_mean_scores(scores, models, who, what).values()))
     assert np.mean(plain) > 0.6 and least <= np.mean(best) <= most
 
 
 def test_no_mean_is_above_the_highest_score() -> None:
     """Strict people judged y alone, and gave it the highest score."""
-    found = mean_scores([5, 3, 5, 3, 5, 5, 5, 4, 1, 1], [*"xxxxyyyxxx"], [*"aabbccdddc"], range(10))
+    found = estimate_mean_scores([5, 3, 5, 3, 5, 5, 5, 4, 1, 1], [*"xxxxyyyxxx"], [*"aabbccdddc"], range(10))
     assert found["y"].value == found["y"].high == 5
 
 
 def test_a_win_rate_by_hand() -> None:
     """7 of 10, with two wins and two losses added 9 of 14: the standard error is sqrt(9 / 14 * 5 / 14 / 13)."""
-    found = win_rate([1] * 7 + [0] * 3, list(range(10)), list(range(10)))
+    found = estimate_win_rate([1] * 7 + [0] * 3, list(range(10)), list(range(10)))
     reach = (9 / 14 * 5 / 14 / 13) ** 0.5 * t.ppf(0.975, 9)
     assert found == pytest.approx((0.7, 9 / 14 - reach, 9 / 14 + reach))
 
@@ -84,7 +84,7 @@ def test_intervals_of_win_rates_cover_the_truth(people: int, gap: float) -> None
     for _ in range(300):
         who = np.concatenate([rng.permutation(people)[:3] for _ in range(60)])
         won = rng.random(180) < expit(gap + rng.normal(0, 0.4, people)[who] + rng.normal(0, 0.4, 60)[what])
-        _, low, high = win_rate(won.astype(float).tolist(), who.tolist(), what.tolist())
+        _, low, high = estimate_win_rate(won.astype(float).tolist(), who.tolist(), what.tolist())
         covered.append(low <= truth <= high)
     assert 0.91 <= np.mean(covered) <= (0.985 if people > 3 else 1.0)
 
@@ -92,7 +92,7 @@ def test_intervals_of_win_rates_cover_the_truth(people: int, gap: float) -> None
 def test_a_pair_of_models_is_counted_whichever_came_first() -> None:
     outcomes = [("a", "b", 1.0), ("b", "a", 0.0), ("a", "b", 0.5), ("b", "a", 1.0), ("c", "a", 1.0)]
     given = [ModelComparison(*one, annotator=n, prompt=n) for n, one in enumerate(outcomes)]
-    first, second = duels(given, ["a", "b", "c"])
+    first, second = compute_head_to_head(given, ["a", "b", "c"])
     assert (first.first, first.second, first.won, first.tied, first.lost, first.rate) == ("a", "b", 2, 1, 1, 0.625)
     assert (second.first, second.second, second.won, second.lost) == ("a", "c", 0, 1)
 
@@ -100,7 +100,10 @@ def test_a_pair_of_models_is_counted_whichever_came_first() -> None:
 def test_means_by_model_and_attribute() -> None:
     rated = lambda item, who, first, second: said(item, who, "rate", {"scores": [{"kind": first}, {"kind": second}]})
     found = [rated(0, "A", 1, 4), rated(0, "B", 2, 4), rated(1, "A", 3, 5)]
-    assert [(one.attribute, one.model, one.value, one.judgements) for one in means(on(found, items(2, "x", "y")))] == [
+    assert [
+        (one.attribute, one.model, one.value, one.judgements)
+        for one in compute_model_means(on(found, items(2, "x", "y")))
+    ] == [
         ("kind", "y", pytest.approx(13 / 3, abs=1e-4), 3),
         ("kind", "x", pytest.approx(2, abs=1e-4), 3),
     ]
@@ -110,10 +113,12 @@ def test_who_contradicts_whom() -> None:
     """Of six items A and B prefer different responses in two; a tie contradicts nobody. C shares too few items with them."""
     cast: dict[str, list[Any]] = {"A": [0, 0, 0, 0, 1, None], "B": [0, 0, 1, 1, 1, 0], "C": [1, 1]}
     found = [vote(n, name, winner) for name, winners in cast.items() for n, winner in enumerate(winners)]
-    report = report_of(on(found, items(6, "x", "y")), Counter())
+    report = build_report_from_votes(on(found, items(6, "x", "y")), Counter())
     assert [(one.first, one.second, one.items, one.contradicted) for one in report.contradictions] == [("A", "B", 6, 2)]
     assert (
-        sum(one.won + one.tied + one.lost for one in report.duels) == len(battles(on(found, items(6, "x", "y")))) == 14
+        sum(one.won + one.tied + one.lost for one in report.duels)
+        == len(extract_model_comparisons(on(found, items(6, "x", "y"))))
+        == 14
     )
 
 
@@ -122,7 +127,7 @@ def test_a_favourite_may_owe_its_place_to_longer_answers() -> None:
     sides = ((0, 1), (1, 0))
     found = [vote(n, name, 1, sides[(n + place) % 2]) for n in range(30) for place, name in enumerate("ABC")]
     given = {n: Item("p", [("short", "x"), ("much longer " * (1 + n), "y")]) for n in range(30)}
-    report = report_of(on(found, given), Counter())
+    report = build_report_from_votes(on(found, given), Counter())
     assert report.ladder is not None and report.ladder.ratings[0].worst_rank == 2
     assert report.favourite_for_length == "y"
 
@@ -132,7 +137,7 @@ def test_who_writes_less_and_always_wins_is_the_best() -> None:
     sides = ((0, 1), (1, 0))
     found = [vote(n, name, 1, sides[(n + place) % 2]) for n in range(12) for place, name in enumerate("AB")]
     given = {n: Item("p", [("much longer " * (1 + n), "x"), ("short", "y")]) for n in range(12)}
-    report = report_of(on(found, given), Counter())
+    report = build_report_from_votes(on(found, given), Counter())
     assert report.ladder is not None and [(one.model, one.worst_rank) for one in report.ladder.ratings] == [
         ("y", 1),
         ("x", 2),

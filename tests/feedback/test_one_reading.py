@@ -44,21 +44,21 @@ def test_everybody_reads_the_same_columns(tmp_path: Path, name: str) -> None:
     path = tmp_path / name
     path.write_bytes(text.encode(encoding))
     prompts = name == "prompts.csv"
-    read = held_out.read(DataConfig(path=[str(path)]), prompts=prompts)  # as `check` and `train` do
+    read = held_out.read_data_section(DataConfig(path=[str(path)]), prompts=prompts)  # as `check` and `train` do
     lines = [" ".join(line.split()) for line in read.account.lines()]
     assert count is None or len(read.account.used) == count
     assert [" ".join(line.split()) for line in preftune.read(path, prompts=prompts).columns] == lines
     shown = " ".join(CliRunner(env={"COLUMNS": "400"}).invoke(app, ["show", str(path)]).output.split())
     assert all(line in shown for line in lines)
-    upload = uploads.keep(open_database(str(tmp_path / "project")), [(name, io.BytesIO(path.read_bytes()))])
-    content = upload_content.read(upload)
+    upload = uploads.save_upload(open_database(str(tmp_path / "project")), [(name, io.BytesIO(path.read_bytes()))])
+    content = upload_content.parse_upload(upload)
     assert count is None or {column for column, role in content.roles.items() if role} == {*read.account.used}
 
 
 def test_the_option_that_check_takes_shows_the_data_too(tmp_path: Path) -> None:
     path, columns = tmp_path / "a.csv", {"prompt": "Opening line", "reference_answer": "Solution"}
     path.write_text("Opening line,Solution\nWhat is 2+2?,4\nWhat is 3+3?,6\n")
-    read = held_out.read(DataConfig(path=[str(path)], columns=columns), prompts=True)
+    read = held_out.read_data_section(DataConfig(path=[str(path)], columns=columns), prompts=True)
     assert [(one.prompt, one.reference_answer) for one in read.examples] == [
         ("What is 2+2?", "4"),
         ("What is 3+3?", "6"),
@@ -77,5 +77,5 @@ def test_texts_in_a_zip_are_questions_where_it_has_no_table(table: str, read: li
         for name in (table, "read me.txt", "licence.pdf"):
             packed.writestr(name, "question\nWho?\n")
     with (tmp_path / "all.zip").open("rb") as content:
-        upload = uploads.keep(open_database(str(tmp_path / "project")), [("all.zip", content)])
+        upload = uploads.save_upload(open_database(str(tmp_path / "project")), [("all.zip", content)])
     assert sorted(file.name for file in upload.files) == read

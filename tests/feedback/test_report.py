@@ -12,14 +12,14 @@ import numpy as np
 import pytest
 from sqlalchemy import Engine
 
-from preftune.evaluation.ratings import bradley_terry
+from preftune.evaluation.ratings import fit_bradley_terry
 from preftune.feedback.database import open_database
-from preftune.feedback.judgements import Judgement
-from preftune.feedback.models import battles
+from preftune.feedback.judgements import Annotation
+from preftune.feedback.models import extract_model_comparisons
 from preftune.feedback.new_items import Item, add_items, add_task
-from preftune.feedback.person_tasks import stopped
-from preftune.feedback.report import AnnotatorAgreement, ProjectReport, report, report_of
-from preftune.feedback.work import judge, next_work
+from preftune.feedback.person_tasks import list_stopped_annotators
+from preftune.feedback.report import AnnotatorAgreement, ProjectReport, build_project_report, build_report_from_votes
+from preftune.feedback.work import assign_next_item, submit_annotation
 from tests.feedback.projects import pairs, people
 from tests.feedback.test_export import items, on, said, vote
 
@@ -46,7 +46,7 @@ def rankings(rng: np.random.Generator, count: int) -> AnnotatorAgreement:
             order = np.argsort(np.argsort(-quality - rng.normal(0, 1, 5)))
             found.append(said(n, name, "rank", {"ranks": (order + 1).tolist()}, ()))
     nameless = {n: Item(f"question {n}", [("", None)] * 5) for n in range(count)}
-    (agreement,) = report_of(on(found, nameless), Counter()).agreements
+    (agreement,) = build_report_from_votes(on(found, nameless), Counter()).agreements
     return agreement
 
 
@@ -62,7 +62,7 @@ def test_a_few_questions_that_are_all_alike_give_alpha_no_interval(winners: list
     found = [
         vote(n, name, int(winner)) for n, both in enumerate(winners) for name, winner in zip("AB", both, strict=True)
     ]
-    (agreement,) = report_of(on(found, items(len(winners), "x", "y")), Counter()).agreements
+    (agreement,) = build_report_from_votes(on(found, items(len(winners), "x", "y")), Counter()).agreements
     assert agreement.has_alpha and np.isnan([agreement.low, agreement.high]).all()
 
 
@@ -81,9 +81,10 @@ def test_ratings_cover_the_truth_where_each_question_compares_three_models_in_pa
             for n in given
             for a, b in [both[n % 3]]
         ]
-        found = battles(on([vote(n, str(n), int(not first)) for n, first in enumerate(won)], given))
+        found = extract_model_comparisons(on([vote(n, str(n), int(not first)) for n, first in enumerate(won)], given))
         covered += [
-            one.low <= 1000 <= one.high for one in bradley_terry([replace(one, effects={}) for one in found]).ratings
+            one.low <= 1000 <= one.high
+            for one in fit_bradley_terry([replace(one, effects={}) for one in found]).ratings
         ]
     assert 0.92 <= np.mean(covered) <= 0.98
 
@@ -92,16 +93,20 @@ def test_ratings_cover_the_truth_where_each_question_compares_three_models_in_pa
 def test_effects_of_length_and_side_stay_within_reason(count: int) -> None:
     """`x` always wins, with answers that are a little longer: this does not explain it."""
     item = Item("p", [("one two three", "x"), ("one two thre", "y")])
-    ladder = report_of([vote(n, "A", 0, SIDES[n % 2])._replace(item=item) for n in range(count)], Counter()).ladder
+    ladder = build_report_from_votes(
+        [vote(n, "A", 0, SIDES[n % 2])._replace(item=item) for n in range(count)], Counter()
+    ).ladder
     assert ladder is not None and all(abs(effect.value) < 3 for effect in ladder.effects)
     points = {one.model: one.points for one in ladder.ratings}
     assert points["x"] > points["y"] + 50
 
 
 def test_a_ranking_or_a_solution_with_many_steps_is_one_judgement() -> None:
-    ranked = report_of(on([said(0, "A", "rank", {"ranks": [1, 2, 3]}, (0, 1, 2))], items(1, "x", "y", "z")), Counter())
+    ranked = build_report_from_votes(
+        on([said(0, "A", "rank", {"ranks": [1, 2, 3]}, (0, 1, 2))], items(1, "x", "y", "z")), Counter()
+    )
     assert ranked.ladder is not None and [one.judgements for one in ranked.ladder.ratings] == [1, 1, 1]
-    checked = report_of(
+    checked = build_report_from_votes(
         on([said(0, name, "steps", {"labels": [1, 1, -1]}, (0,)) for name in "AB"], items(1, "x")), Counter()
     )
     assert [(one.value, one.judgements) for one in checked.means] == [(pytest.approx(2 / 3), 2)]
@@ -110,15 +115,15 @@ def test_a_ranking_or_a_solution_with_many_steps_is_one_judgement() -> None:
 def test_how_often_somebody_votes_with_the_others() -> None:
     """A agrees with B in three of four items; nobody judged what C did."""
     found = [vote(n, "A", 0) for n in range(4)] + [vote(n, "B", int(n == 3)) for n in range(4)] + [vote(4, "C", 0)]
-    report = report_of(on(found, items(5, "x", "y")), Counter())
+    report = build_report_from_votes(on(found, items(5, "x", "y")), Counter())
     assert {one.name: one.with_others for one in report.annotators} == {"A": 0.75, "B": 0.75, "C": None}
 
 
 def test_nobody_rarely_agrees_with_the_others_before_ten_votes_can_be_compared() -> None:
     alone = [vote(n, "A", 0) for n in range(12)]
     against = lambda count: [vote(n, name, 1) for n in range(count) for name in "BC"]
-    assert flags(report_of(on(alone + against(3), items(12, "x", "y")), Counter())) == {}
-    assert flags(report_of(on(alone + against(12), items(12, "x", "y")), Counter())) == {
+    assert flags(build_report_from_votes(on(alone + against(3), items(12, "x", "y")), Counter())) == {}
+    assert flags(build_report_from_votes(on(alone + against(12), items(12, "x", "y")), Counter())) == {
         "A": ("rarely agrees with the others",)
     }
 
@@ -129,7 +134,7 @@ def test_one_ranking_of_many_answers_is_one_vote_with_or_against_the_others() ->
         said(0, name, "rank", {"ranks": ranks}, ())
         for name, ranks in (("A", [5, 4, 3, 2, 1]), ("B", [1, 2, 3, 4, 5]), ("C", [1, 2, 3, 4, 5]))
     ]
-    found = report_of(on(against, items(1, *"vwxyz")), Counter())
+    found = build_report_from_votes(on(against, items(1, *"vwxyz")), Counter())
     assert flags(found) == {} and {one.name: one.with_others for one in found.annotators} == {
         "A": 0.0,
         "B": None,
@@ -141,11 +146,11 @@ def test_one_ranking_of_many_answers_is_one_vote_with_or_against_the_others() ->
 @pytest.mark.parametrize(("by_b", "share"), [(0, None), (1, 0.9), (5, None)])
 def test_who_made_most_of_the_judgements_is_named(by_b: int, share: float | None) -> None:
     found = [vote(n, "A", 0) for n in range(9)] + [vote(n, "B", 0) for n in range(by_b)]
-    assert report_of(on(found, items(9, "x", "y")), Counter()).mostly_by == (share and ("A", share))
+    assert build_report_from_votes(on(found, items(9, "x", "y")), Counter()).mostly_by == (share and ("A", share))
 
 
 def test_who_has_the_quick_task_is_not_much_faster_than_the_others() -> None:
-    def timed(task: str, name: str, seconds: float) -> list[Judgement]:
+    def timed(task: str, name: str, seconds: float) -> list[Annotation]:
         return [vote(n, name, 0, SIDES[n % 2])._replace(task=task, seconds=seconds) for n in range(4)]
 
     found = [
@@ -155,9 +160,11 @@ def test_who_has_the_quick_task_is_not_much_faster_than_the_others() -> None:
         *timed("texts", "D", 80),
         *timed("texts", "E", 95),
     ]
-    assert flags(report_of(on(found, items(4, "x", "y")), Counter())) == {}
+    assert flags(build_report_from_votes(on(found, items(4, "x", "y")), Counter())) == {}
     hasty = [*found, *timed("texts", "F", 10)]
-    assert flags(report_of(on(hasty, items(4, "x", "y")), Counter())) == {"F": ("much faster than the others",)}
+    assert flags(build_report_from_votes(on(hasty, items(4, "x", "y")), Counter())) == {
+        "F": ("much faster than the others",)
+    }
 
 
 def test_a_tie_among_the_test_items_tests_nobody_and_lets_nobody_through(engine: Engine) -> None:
@@ -175,13 +182,13 @@ def test_a_tie_among_the_test_items_tests_nobody_and_lets_nobody_through(engine:
     add_items(engine, task, pairs(2))
     (person,) = people(engine, 1)
     judged = 0
-    while work := next_work(engine, person, b""):
-        judge(engine, person, work.assignment, {"choice": "ab"[work.shown.index(1)]}, str(work.assignment))
+    while work := assign_next_item(engine, person, b""):
+        submit_annotation(engine, person, work.assignment, {"choice": "ab"[work.shown.index(1)]}, str(work.assignment))
         judged += 1
         if judged == 1:
-            assert stopped(engine) == [] and flags(report(engine)) == {}
-    assert judged == 3 and [one.agreement for one in stopped(engine)] == [0]
-    assert [one.reliability for one in report(engine).annotators] == [0.5], (
+            assert list_stopped_annotators(engine) == [] and flags(build_project_report(engine)) == {}
+    assert judged == 3 and [one.agreement for one in list_stopped_annotators(engine)] == [0]
+    assert [one.reliability for one in build_project_report(engine).annotators] == [0.5], (
         "test items say nothing of the weight of votes"
     )
-    assert flags(report(engine)) == {"person 0": ("often differs from the researcher",)}
+    assert flags(build_project_report(engine)) == {"person 0": ("often differs from the researcher",)}

@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 from numpy.typing import NDArray
 
-from preftune.data.formats.order import preferences
-from preftune.evaluation.ratings import fit
+from preftune.data.formats.order import pairwise_preferences
+from preftune.evaluation.ratings import fit_logistic_regression
 from preftune.feedback.database import open_database
-from preftune.feedback.export import records_of
+from preftune.feedback.export import build_training_records
 from preftune.feedback.new_items import Item, add_items, add_task
-from preftune.feedback.work import judge, next_work
+from preftune.feedback.work import assign_next_item, submit_annotation
 from tests.feedback.projects import people
 
 LABELS, ANNOTATORS, CARELESS, GOLD, WORDS = 200, 12, 8, 20, 64
@@ -57,12 +57,12 @@ def judged(folder: Path, items: list[Item], screened: bool) -> list[tuple[str, s
         for person in list(team):
             if count == LABELS:
                 break
-            item = next_work(engine, person, b"any")
+            item = assign_next_item(engine, person, b"any")
             if item is None:  # they did not pass
                 team.remove(person)
                 continue
             right = rng.random() < (0.5 if person <= CARELESS else 0.9)
-            judge(
+            submit_annotation(
                 engine,
                 person,
                 item.assignment,
@@ -70,9 +70,9 @@ def judged(folder: Path, items: list[Item], screened: bool) -> list[tuple[str, s
                 str(item.assignment),
             )
             count += not screened or frozenset(item.texts) not in quiz
-    records, _ = records_of(engine)
+    records, _ = build_training_records(engine)
     engine.dispose()
-    ordered = [(one.responses[0].text, one.responses[1].text, preferences(one)[0, 1]) for one in records]
+    ordered = [(one.responses[0].text, one.responses[1].text, pairwise_preferences(one)[0, 1]) for one in records]
     return [(a, b) if won > 0.5 else (b, a) for a, b, won in ordered]
 
 
@@ -91,7 +91,7 @@ def features(text: str) -> NDArray[Any]:
 def accuracy(labels: list[tuple[str, str]], held_out: list[tuple[str, str]]) -> float:
     """Held-out accuracy of a linear Bradley-Terry reward model."""
     differences = lambda pairs: np.array([features(better) - features(worse) for better, worse in pairs])
-    weights, _ = fit(differences(labels), np.ones(len(labels)), 2 * np.eye(WORDS + 3))
+    weights, _ = fit_logistic_regression(differences(labels), np.ones(len(labels)), 2 * np.eye(WORDS + 3))
     return float(np.mean(differences(held_out) @ weights > 0))
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from preftune.data.records import Example
 from preftune.feedback.database import open_database
-from preftune.feedback.methods import project_split_rule, select_training_prompts, split
+from preftune.feedback.methods import project_split_rule, select_training_prompts, split_held_out
 
 
 def test_a_new_project_splits_by_the_first_turn(tmp_path: Path) -> None:
@@ -26,6 +26,6 @@ def test_stored_prompts_are_on_the_same_side_as_their_records() -> None:
     texts = [f"Question {n}?" for n in range(50)]
     stored = [[{"role": "user", "content": text}] for text in texts]
     for rule in ("first_turn", "prompt"):
-        expected = [record.prompt for record in split([Example(text, ()) for text in texts], rule)[0]]
+        expected = [record.prompt for record in split_held_out([Example(text, ()) for text in texts], rule)[0]]
         assert select_training_prompts(texts, rule) == expected
         assert [turns[0]["content"] for turns in select_training_prompts(stored, rule)] == expected

@@ -9,16 +9,23 @@ import pytest
 from sqlalchemy import Engine, func, select
 
 from preftune.errors import UserError
-from preftune.feedback.database import secret_key
-from preftune.feedback.judgements import counted
+from preftune.feedback.database import get_secret_key
+from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import Item, add_items, add_task
-from preftune.feedback.person_tasks import QUIZ
-from preftune.feedback.report import report
+from preftune.feedback.person_tasks import QUIZ_SIZE
+from preftune.feedback.report import build_project_report
 from preftune.feedback.schema import assignments, items, judgements
-from preftune.feedback.work import LEASE, judge, next_work, open_again, skip, undo
+from preftune.feedback.work import (
+    LEASE_SECONDS,
+    assign_next_item,
+    reopen_assignment,
+    skip_item,
+    submit_annotation,
+    undo_last_action,
+)
 from tests.feedback.projects import pairs, people
 
-GOLD = QUIZ + 2
+GOLD = QUIZ_SIZE + 2
 
 
 @pytest.mark.long
@@ -27,17 +34,17 @@ def test_exactly_k_annotators_judge_each_item_however_many_work_at_once(engine: 
     overlap, count = 3, 30
     task = add_task(engine, "pairs", "pair", overlap=overlap)
     assert add_items(engine, task, pairs(count)) == (count, 0)
-    secret, troubles = secret_key(engine), []
+    secret, troubles = get_secret_key(engine), []
 
     def work(person: int) -> None:
         try:
             number = 0
-            while (one := next_work(engine, person, secret)) is not None:
+            while (one := assign_next_item(engine, person, secret)) is not None:
                 number += 1
                 if (person + number) % 11 == 0:
-                    skip(engine, person, one.assignment, "not my field")
+                    skip_item(engine, person, one.assignment, "not my field")
                 else:
-                    judge(engine, person, one.assignment, {"choice": "a"}, f"{person}-{one.assignment}")
+                    submit_annotation(engine, person, one.assignment, {"choice": "a"}, f"{person}-{one.assignment}")
         except Exception as error:
             troubles.append(error)
 
@@ -65,9 +72,9 @@ def test_sides_are_balanced_for_each_item(engine: Engine) -> None:
     add_items(engine, task, pairs(20))
     first: dict[str, list[str]] = defaultdict(list)
     for person in people(engine, 4):
-        while (one := next_work(engine, person, secret_key(engine))) is not None:
+        while (one := assign_next_item(engine, person, get_secret_key(engine))) is not None:
             first[one.prompt].append(one.texts[0].rpartition(" ")[2])
-            judge(engine, person, one.assignment, {"choice": "tie"}, f"{person}-{one.assignment}")
+            submit_annotation(engine, person, one.assignment, {"choice": "tie"}, f"{person}-{one.assignment}")
     assert all(Counter(sides) == {"one": 2, "two": 2} for sides in first.values())
     assert len({tuple(sides) for sides in first.values()}) == 2  # which comes first differs from item to item
 
@@ -76,14 +83,14 @@ def test_a_reservation_ends_and_a_late_judgement_is_kept_but_not_counted(engine:
     task = add_task(engine, "pairs", "pair", overlap=1)
     add_items(engine, task, pairs(1))
     slow, quick = people(engine, 2)
-    secret = secret_key(engine)
-    one = next_work(engine, slow, secret, now=0.0)
-    assert one is not None and next_work(engine, quick, secret, now=1.0) is None
-    other = next_work(engine, quick, secret, now=LEASE + 1)
-    assert judge(engine, quick, other.assignment, {"choice": "b"}, "quick", now=LEASE + 2) == "done"
-    assert judge(engine, slow, one.assignment, {"choice": "a"}, "slow", now=LEASE + 3) == "late"
-    assert undo(engine, slow, now=LEASE + 4)
-    assert judge(engine, slow, one.assignment, {"choice": "a"}, "again", now=LEASE + 5) == "late"
+    secret = get_secret_key(engine)
+    one = assign_next_item(engine, slow, secret, now=0.0)
+    assert one is not None and assign_next_item(engine, quick, secret, now=1.0) is None
+    other = assign_next_item(engine, quick, secret, now=LEASE_SECONDS + 1)
+    assert submit_annotation(engine, quick, other.assignment, {"choice": "b"}, "quick", now=LEASE_SECONDS + 2) == "done"
+    assert submit_annotation(engine, slow, one.assignment, {"choice": "a"}, "slow", now=LEASE_SECONDS + 3) == "late"
+    assert undo_last_action(engine, slow, now=LEASE_SECONDS + 4)
+    assert submit_annotation(engine, slow, one.assignment, {"choice": "a"}, "again", now=LEASE_SECONDS + 5) == "late"
     with engine.connect() as connection:
         assert connection.scalar(select(items.c.done)) == 1
 
@@ -92,20 +99,24 @@ def test_undo_and_edits_keep_the_history(engine: Engine) -> None:
     task = add_task(engine, "pairs", "pair")
     add_items(engine, task, pairs(1))
     (person,) = people(engine, 1)
-    one = next_work(engine, person, secret_key(engine))
+    one = assign_next_item(engine, person, get_secret_key(engine))
     winner = lambda text: 0 if text.endswith("one") else 1
     for key in ("k1", "k1"):  # the second is the same request, sent again
-        judge(engine, person, one.assignment, {"choice": "a", "strength": "3"}, key)
-    assert undo(engine, person)
-    back = next_work(engine, person, secret_key(engine))
+        submit_annotation(engine, person, one.assignment, {"choice": "a", "strength": "3"}, key)
+    assert undo_last_action(engine, person)
+    back = assign_next_item(engine, person, get_secret_key(engine))
     assert (
         back is not None
         and back.assignment == one.assignment
         and back.value == {"winner": winner(one.texts[0]), "both_bad": False, "strength": 3}
     )
-    judge(engine, person, one.assignment, {"choice": "b"}, "k2")
-    judge(engine, person, one.assignment, {"choice": "both_bad"}, "k3")
-    assert open_again(engine, person, one.assignment).value == {"winner": None, "both_bad": True, "strength": None}
+    submit_annotation(engine, person, one.assignment, {"choice": "b"}, "k2")
+    submit_annotation(engine, person, one.assignment, {"choice": "both_bad"}, "k3")
+    assert reopen_assignment(engine, person, one.assignment).value == {
+        "winner": None,
+        "both_bad": True,
+        "strength": None,
+    }
     with engine.connect() as connection:
         values = list(connection.scalars(select(judgements.c.value).order_by(judgements.c.id)))
     assert [value and value["winner"] for value in values] == [winner(one.texts[0]), None, winner(one.texts[1]), None]
@@ -114,19 +125,19 @@ def test_undo_and_edits_keep_the_history(engine: Engine) -> None:
 def test_who_looks_again_finds_the_own_comment(engine: Engine) -> None:
     add_items(engine, add_task(engine, "pairs", "pair", options={"comments": True}), pairs(1))
     (person,) = people(engine, 1)
-    one = next_work(engine, person, b"any")
+    one = assign_next_item(engine, person, b"any")
     for key, comment in (("k1", "Both are rude."), ("k2", "Both are rude, and wrong.")):
-        judge(engine, person, one.assignment, {"choice": "both_bad", "comment": comment}, key)
-        assert open_again(engine, person, one.assignment).comment == comment
+        submit_annotation(engine, person, one.assignment, {"choice": "both_bad", "comment": comment}, key)
+        assert reopen_assignment(engine, person, one.assignment).comment == comment
 
 
 def test_nobody_judges_for_another(engine: Engine) -> None:
     task = add_task(engine, "pairs", "pair")
     add_items(engine, task, pairs(1))
     one_person, other = people(engine, 2)
-    one = next_work(engine, one_person, secret_key(engine))
+    one = assign_next_item(engine, one_person, get_secret_key(engine))
     with pytest.raises(UserError, match="no such question"):
-        judge(engine, other, one.assignment, {"choice": "a"}, "stolen")
+        submit_annotation(engine, other, one.assignment, {"choice": "a"}, "stolen")
 
 
 def test_items_are_added_once_and_wrong_ones_not_at_all(engine: Engine) -> None:
@@ -148,25 +159,25 @@ def test_annotators_begin_with_gold_items_and_go_on_only_if_they_agree(engine: E
     good, bad = people(engine, 2)
     seen: dict[int, list[str]] = defaultdict(list)
     for person in (bad, good):
-        while (one := next_work(engine, person, secret_key(engine))) is not None:
+        while (one := assign_next_item(engine, person, get_secret_key(engine))) is not None:
             seen[person].append(one.prompt)
             choice = "a" if one.texts[0].endswith("one") == (person == good) else "b"
-            judge(engine, person, one.assignment, {"choice": choice}, f"{person}-{one.assignment}")
+            submit_annotation(engine, person, one.assignment, {"choice": choice}, f"{person}-{one.assignment}")
     is_gold = [prompt.startswith("gold") for prompt in seen[good]]
-    assert all(is_gold[:QUIZ]) and sum(is_gold[QUIZ:]) == 2 and len(is_gold) == QUIZ + 30 + 2
-    assert len(seen[bad]) == QUIZ and all(prompt.startswith("gold") for prompt in seen[bad])
-    said = {one.name: one for one in report(engine).annotators}
+    assert all(is_gold[:QUIZ_SIZE]) and sum(is_gold[QUIZ_SIZE:]) == 2 and len(is_gold) == QUIZ_SIZE + 30 + 2
+    assert len(seen[bad]) == QUIZ_SIZE and all(prompt.startswith("gold") for prompt in seen[bad])
+    said = {one.name: one for one in build_project_report(engine).annotators}
     assert (said["person 0"].researcher, said["person 1"].researcher) == (1.0, 0.0)
     assert said["person 1"].flags == ("often differs from the researcher",)
-    found, unused = counted(engine)
-    assert len(found) == 30 and unused == {"gold items check annotators only": QUIZ + 2 + QUIZ}
+    found, unused = load_valid_annotations(engine)
+    assert len(found) == 30 and unused == {"gold items check annotators only": QUIZ_SIZE + 2 + QUIZ_SIZE}
 
 
 def test_who_looks_at_an_item_again_has_it_for_another_full_time(engine: Engine) -> None:
     add_items(engine, add_task(engine, "pairs", "pair"), pairs(1))
     slow, quick = people(engine, 2)
-    secret = secret_key(engine)
-    first = next_work(engine, slow, secret, now=0.0)
-    assert next_work(engine, slow, secret, now=LEASE - 1) == first
-    assert next_work(engine, quick, secret, now=2 * LEASE - 2) is None
-    assert next_work(engine, quick, secret, now=2 * LEASE) is not None
+    secret = get_secret_key(engine)
+    first = assign_next_item(engine, slow, secret, now=0.0)
+    assert assign_next_item(engine, slow, secret, now=LEASE_SECONDS - 1) == first
+    assert assign_next_item(engine, quick, secret, now=2 * LEASE_SECONDS - 2) is None
+    assert assign_next_item(engine, quick, secret, now=2 * LEASE_SECONDS) is not None

@@ -23,7 +23,7 @@ def server() -> Iterator[Server]:
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """A question is asked again soon."""
-    monkeypatch.setattr(http, "FIRST_PAUSE", 0.02)
+    monkeypatch.setattr(http, "INITIAL_BACKOFF", 0.02)
 
 
 @pytest.fixture(scope="session")

@@ -13,9 +13,9 @@ import pytest
 
 from preftune.data import formats
 from preftune.data.records import Example, Response
-from preftune.experiments.know.knowledge import Recalled
-from preftune.judges.answers import equal_answers, final_answer, is_right
-from preftune.judges.selection import vote
+from preftune.experiments.know.knowledge import QuestionProbe
+from preftune.judges.answers import cluster_equal_answers, final_answer, is_correct_answer
+from preftune.judges.selection import select_by_majority_vote
 
 RIGHT = [
     ("Option B is wrong, the answer is C.", "C"),
@@ -153,12 +153,12 @@ WRONG = [
 
 @pytest.mark.parametrize(("response", "reference"), RIGHT)
 def test_right_answers(response: str, reference: str) -> None:
-    assert is_right(response, reference)
+    assert is_correct_answer(response, reference)
 
 
 @pytest.mark.parametrize(("response", "reference"), WRONG)
 def test_wrong_answers_and_tricks(response: str, reference: str) -> None:
-    assert not is_right(response, reference)
+    assert not is_correct_answer(response, reference)
 
 
 with (Path(__file__).parent / "answer_pairs.tsv").open(encoding="utf-8") as file:
@@ -168,7 +168,7 @@ with (Path(__file__).parent / "answer_pairs.tsv").open(encoding="utf-8") as file
 
 def test_answers_of_all_kinds_and_languages() -> None:
     """A false "same" is a wrong reward, and a lesson from a wrong answer; a few that are not seen to be the same may remain."""
-    same = [is_right(pair["answer"], pair["other"], pair["question"]) for pair in PAIRS]
+    same = [is_correct_answer(pair["answer"], pair["other"], pair["question"]) for pair in PAIRS]
     assert [pair for pair, found in zip(PAIRS, same, strict=True) if found and pair["same"] == "no"] == []
     missed = [pair for pair, found in zip(PAIRS, same, strict=True) if not found and pair["same"] == "yes"]
     assert len(missed) <= 4, missed
@@ -180,10 +180,10 @@ def test_all_who_ask_get_the_same_answer() -> None:
         responses = (Response(pair["answer"]), Response(pair["other"]))
         example = Example(pair["question"], responses, reference_answer=pair["other"])
         same = final_answer(example, responses[0]) == 1
-        assert Recalled(example).right[0] == same, pair
-        assert (equal_answers([pair["answer"], pair["other"]], pair["question"]) == [0, 0]) == same, pair
-        assert (Recalled(Example(pair["question"], responses)).confidence == 1) == same, pair
-        assert (vote([example]).before.tolist() == [1, 1]) == same, pair
+        assert QuestionProbe(example).right[0] == same, pair
+        assert (cluster_equal_answers([pair["answer"], pair["other"]], pair["question"]) == [0, 0]) == same, pair
+        assert (QuestionProbe(Example(pair["question"], responses)).confidence == 1) == same, pair
+        assert (select_by_majority_vote([example]).before.tolist() == [1, 1]) == same, pair
 
 
 @pytest.mark.parametrize(
@@ -207,8 +207,8 @@ def test_all_who_ask_get_the_same_answer() -> None:
     ],
 )
 def test_a_reference_with_a_unit(reference: str, right: list[str], wrong: list[str]) -> None:
-    assert [text for text in right if not is_right(text, reference)] == []
-    assert [text for text in wrong if is_right(text, reference)] == []
+    assert [text for text in right if not is_correct_answer(text, reference)] == []
+    assert [text for text in wrong if is_correct_answer(text, reference)] == []
 
 
 @pytest.mark.long
@@ -238,7 +238,7 @@ def test_no_response_is_right_for_two_references() -> None:
         response = " ".join(random.choices(pieces, k=random.randint(1, 8)))
         for references in (["a", "b", "c"], ["yes", "no"], ["paris", "rome"], ["5", "6", "5/6"]):
             for question in ("", "Is it Paris or Rome?", "What is the answer?"):
-                assert sum(is_right(response, reference, question) for reference in references) <= 1, (
+                assert sum(is_correct_answer(response, reference, question) for reference in references) <= 1, (
                     response,
                     question,
                 )
@@ -269,7 +269,7 @@ def test_a_long_response_of_repeated_pieces_is_judged_at_once() -> None:
     ]
     for piece, head, reference in product(pieces, ("", "The answer is ", "#### "), ("5", "b", "paris")):
         start = time.process_time()
-        is_right(head + piece * (8000 // len(piece)) + "z\nz", reference)
+        is_correct_answer(head + piece * (8000 // len(piece)) + "z\nz", reference)
         assert time.process_time() - start < 2, (piece, head, reference)
 
 
@@ -284,16 +284,16 @@ def test_gsm8k(shared_data: Path) -> None:
     assert len(rows) == 1019
     for row in rows:
         reference = row["ground_truth"].rpartition("A:")[2].strip()
-        assert is_right(row["ground_truth"], reference)
+        assert is_correct_answer(row["ground_truth"], reference)
         for solution in (value for value in row.values() if isinstance(value, dict)):
-            assert is_right(solution["solution"], reference) == solution["is_correct"], solution["solution"]
+            assert is_correct_answer(solution["solution"], reference) == solution["is_correct"], solution["solution"]
     for name in ("train", "test"):
         answers = [
             json.loads(line)["answer"]
             for line in (shared_data / "gsm8k" / f"{name}.jsonl").read_text().split("\n")
             if line
         ]
-        assert all(is_right(answer, answer.rpartition("####")[2].strip()) for answer in answers)
+        assert all(is_correct_answer(answer, answer.rpartition("####")[2].strip()) for answer in answers)
 
 
 @pytest.mark.parametrize(
@@ -315,4 +315,4 @@ def test_the_reference_is_what_a_worked_solution_marks(
     (tmp_path / "rows.jsonl").write_text(json.dumps(row) + "\n")
     (example,) = formats.read_prompts(tmp_path / "rows.jsonl").examples
     assert example.reference_answer == (reference or row["answer"])
-    assert reference is None or is_right(f"It is \\boxed{{{reference}}}.", reference)
+    assert reference is None or is_correct_answer(f"It is \\boxed{{{reference}}}.", reference)

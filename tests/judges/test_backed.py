@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from preftune.data.facts import Facts, open_facts
+from preftune.data.facts import Retriever, open_retriever
 from preftune.data.records import Message
-from preftune.judges.backed import backed
+from preftune.judges.backed import replace_if_ungrounded
 
 SHOP = """You can return boots within 30 days.
 
@@ -59,27 +59,33 @@ ASKS = "Let me ask Ann."
 def test_what_the_facts_do_not_say_is_not_sent(question: str, answer: str, sent: str | None, tmp_path: Path) -> None:
     (tmp_path / "shop.md").write_text(SHOP, encoding="utf-8")
     (tmp_path / "not-known.txt").write_text(ASKS)
-    facts = Facts(tmp_path)
-    assert backed(facts, facts.tell([Message("user", question)]), answer) == (sent or answer)
+    facts = Retriever(tmp_path)
+    assert replace_if_ungrounded(facts, facts.add_context([Message("user", question)]), answer) == (sent or answer)
 
 
 def test_a_question_belongs_to_the_one_before_it(tmp_path: Path) -> None:
     (tmp_path / "shop.md").write_text("A repair of a stove takes ten days.\n\nDelivery of a parcel takes two days.")
-    facts = Facts(tmp_path)
+    facts = Retriever(tmp_path)
     talk = [
         Message("user", "Can I send you a parcel?"),
         Message("assistant", "Yes."),
         Message("user", "How long does the delivery take?"),
     ]
-    assert backed(facts, facts.tell(talk), "It takes a year.") == "Delivery of a parcel takes two days."
+    assert (
+        replace_if_ungrounded(facts, facts.add_context(talk), "It takes a year.")
+        == "Delivery of a parcel takes two days."
+    )
     talk = [
         Message("user", "How long does the repair of a stove take?"),
         Message("assistant", "Ten days."),
         Message("user", "And paint?"),
     ]
-    assert backed(facts, facts.tell(talk), "Five days.") == "I don't know that. I'll ask a colleague."
+    assert (
+        replace_if_ungrounded(facts, facts.add_context(talk), "Five days.")
+        == "I don't know that. I'll ask a colleague."
+    )
     talk[-1] = Message("user", "And the delivery?")
-    assert backed(facts, facts.tell(talk), "Five days.") == "Delivery of a parcel takes two days."
+    assert replace_if_ungrounded(facts, facts.add_context(talk), "Five days.") == "Delivery of a parcel takes two days."
 
 
 @pytest.mark.parametrize(
@@ -112,5 +118,5 @@ def test_a_question_belongs_to_the_one_before_it(tmp_path: Path) -> None:
 )
 def test_a_good_answer_in_own_words_is_sent(question: str, answer: str) -> None:
     """As larger models write them."""
-    facts = open_facts("sample:coffee")
-    assert backed(facts, facts.tell([Message("user", question)]), answer) == answer
+    facts = open_retriever("sample:coffee")
+    assert replace_if_ungrounded(facts, facts.add_context([Message("user", question)]), answer) == answer

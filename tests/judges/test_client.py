@@ -20,8 +20,8 @@ from preftune.config.judge import EndpointConfig
 from preftune.data import formats
 from preftune.errors import UserError
 from preftune.judges.client import ChatClient
-from preftune.judges.completion import Next, accepted_settings, judge_error, read_completion
-from preftune.runs.http import asked_wait
+from preftune.judges.completion import ErrorAction, classify_api_error, drop_rejected_setting, parse_chat_completion
+from preftune.runs.http import parse_retry_after
 from tests.judges.test_endpoint import SECRET, Server
 from tests.servers import running
 from tests.waiting import NEVER
@@ -172,79 +172,84 @@ def test_one_question_that_the_server_cannot_answer_does_not_end_the_others(serv
         (
             429,
             error("You exceeded your current quota, please check your plan.", code="insufficient_quota"),
-            Next.stop,
+            ErrorAction.stop,
             "credit",
         ),
         (
             429,
             error("Your account is suspended, please check your plan.", type="exceeded_current_quota_error"),
-            Next.stop,
+            ErrorAction.stop,
             "credit",
         ),
-        (429, error("余额不足或无可用资源包,请充值。", code="1113"), Next.stop, "credit"),
-        (402, error("Insufficient Balance", type="unknown_error"), Next.stop, "credit"),
+        (429, error("余额不足或无可用资源包,请充值。", code="1113"), ErrorAction.stop, "credit"),
+        (402, error("Insufficient Balance", type="unknown_error"), ErrorAction.stop, "credit"),
         (
             400,
             error("Your credit balance is too low to access the Anthropic API.", type="invalid_request_error"),
-            Next.stop,
+            ErrorAction.stop,
             "credit",
         ),
         (
             429,
             [{"error": {"code": 429, "message": "You exceeded your current quota. Please retry in 34s."}}],
-            Next.wait,
+            ErrorAction.wait,
             "429",
         ),
-        (529, error("Overloaded", type="overloaded_error"), Next.wait, "529"),
-        (503, error("Loading model", type="unavailable_error"), Next.wait, "503"),
-        (502, "<html>Bad Gateway</html>", Next.again, "server failed"),
+        (529, error("Overloaded", type="overloaded_error"), ErrorAction.wait, "529"),
+        (503, error("Loading model", type="unavailable_error"), ErrorAction.wait, "503"),
+        (502, "<html>Bad Gateway</html>", ErrorAction.again, "server failed"),
         (
             400,
             error("Output data may contain inappropriate content.", code="data_inspection_failed"),
-            Next.skip,
+            ErrorAction.skip,
             "filtered",
         ),
-        (400, error("系统检测到输入或生成内容可能包含不安全或敏感内容。", code="1301"), Next.skip, "filtered"),
+        (400, error("系统检测到输入或生成内容可能包含不安全或敏感内容。", code="1301"), ErrorAction.skip, "filtered"),
         (
             403,
             error("openai/m requires moderation on OpenAI. Your input was flagged.", code=403),
-            Next.skip,
+            ErrorAction.skip,
             "filtered",
         ),
         (
             400,
             error("prompt is too long: 210000 tokens > 200000 maximum", type="invalid_request_error"),
-            Next.skip,
+            ErrorAction.skip,
             "too long",
         ),
-        (413, "", Next.skip, "too long"),
-        (400, error("'messages' must contain the word 'json' in some form"), Next.skip, "refused with status 400"),
-        (401, error("Incorrect API key provided", code="invalid_api_key"), Next.stop, "MY_KEY"),
+        (413, "", ErrorAction.skip, "too long"),
+        (
+            400,
+            error("'messages' must contain the word 'json' in some form"),
+            ErrorAction.skip,
+            "refused with status 400",
+        ),
+        (401, error("Incorrect API key provided", code="invalid_api_key"), ErrorAction.stop, "MY_KEY"),
         (
             400,
             [{"error": {"code": 400, "message": "API key not valid. Please pass a valid API key."}}],
-            Next.stop,
+            ErrorAction.stop,
             "MY_KEY",
         ),
-        (400, error("Model Not Exist", type="invalid_request_error"), Next.stop, "name of the model"),
+        (400, error("Model Not Exist", type="invalid_request_error"), ErrorAction.stop, "name of the model"),
         (
             400,
             {"object": "error", "message": "Invalid model: m", "type": "invalid_model"},
-            Next.stop,
+            ErrorAction.stop,
             "name of the model",
         ),
         (
             403,
             error("Project `p` does not have access to model `m`", code="model_not_found"),
-            Next.stop,
+            ErrorAction.stop,
             "name of the model",
         ),
-        (404, {"detail": "Not Found"}, Next.stop, "address"),
-        (307, "", Next.stop, "address"),
+        (404, {"detail": "Not Found"}, ErrorAction.stop, "address"),
+        (307, "", ErrorAction.stop, "address"),
     ],
 )
-def test_errors_of_published_apis(status: int, answer: Any, step: Next, says: str) -> None:
-    found, why = judge_error(status, answer, "MY_KEY")
+def test_errors_of_published_apis(status: int, answer: Any, step: ErrorAction, says: str) -> None:
+    found, why = classify_api_error(status, answer, "MY_KEY")
     assert found is step and says in why
 
 
@@ -265,9 +270,9 @@ def test_errors_of_published_apis(status: int, answer: Any, step: Next, says: st
     ],
 )
 def test_how_long_a_server_asks_to_wait(headers: dict[str, str], seconds: float | None) -> None:
-    assert asked_wait(headers) == (None if seconds is None else pytest.approx(seconds))
+    assert parse_retry_after(headers) == (None if seconds is None else pytest.approx(seconds))
     later = format_datetime(datetime.now(UTC) + timedelta(minutes=10), usegmt=True)
-    assert asked_wait({"retry-after": later}) == pytest.approx(600, abs=30)
+    assert parse_retry_after({"retry-after": later}) == pytest.approx(600, abs=30)
 
 
 @pytest.mark.parametrize("status", [429, 503, 529])
@@ -275,7 +280,7 @@ def test_a_busy_server_is_waited_for_and_that_is_said(
     status: int, server: Server, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """However often it says so, and without asking in between."""
-    monkeypatch.setattr("preftune.judges.client.SAY_EVERY", NEVER)
+    monkeypatch.setattr("preftune.judges.client.NOTICE_INTERVAL", NEVER)
     times: list[float] = []
     server.reply = lambda body, count: (
         times.append(time.monotonic()) or ((status, error("slow down"), {"retry-after": "0.1"}) if count < 9 else "yes")
@@ -356,7 +361,7 @@ def test_too_many_tokens_asked_for_is_no_refusal_of_the_setting(server: Server) 
     ],
 )
 def test_thoughts_are_no_answer(content: Any, text: str) -> None:
-    found = read_completion(completion(content, reasoning_content="c"))
+    found = parse_chat_completion(completion(content, reasoning_content="c"))
     assert found is not None and (found.text, found.why) == (text, "")
 
 
@@ -424,4 +429,4 @@ def test_proxies_of_the_environment_are_used(proxy: list[str], server: Server, m
     ],
 )
 def test_a_setting_that_a_model_refuses_is_left_out(message: str, kept: dict[str, int] | None) -> None:
-    assert accepted_settings({"max_tokens": 9, "temperature": 0}, {"error": {"message": message}}) == kept
+    assert drop_rejected_setting({"max_tokens": 9, "temperature": 0}, {"error": {"message": message}}) == kept

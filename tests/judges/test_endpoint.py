@@ -21,7 +21,7 @@ from preftune.cli.main import run
 from preftune.config.judge import EndpointConfig
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
-from preftune.judges.endpoint import Endpoint
+from preftune.judges.endpoint import EndpointJudge
 from tests.servers import nobody
 from tests.waiting import NEVER
 
@@ -71,8 +71,8 @@ class _Handler(BaseHTTPRequestHandler):
         pass
 
 
-def judge(server: Server, **changes: Any) -> Endpoint:
-    return Endpoint(EndpointConfig(url=f"http://127.0.0.1:{server.server_port}/v1", model="m", **changes))
+def judge(server: Server, **changes: Any) -> EndpointJudge:
+    return EndpointJudge(EndpointConfig(url=f"http://127.0.0.1:{server.server_port}/v1", model="m", **changes))
 
 
 RECORDS = [
@@ -97,7 +97,9 @@ def test_scores_stand_by_their_responses_whatever_comes_back_first(server: Serve
     assert len(server.seen) == 18
     assert all(body["model"] == "m" and body["temperature"] == 0 for body in server.seen)
     assert all("{response}\n" in body["messages"][0]["content"] for body in server.seen), "braces in a text are its own"
-    Endpoint(EndpointConfig(url=f"http://127.0.0.1:{server.server_port}/v1/chat/completions", model="m"))(RECORDS[:1])
+    EndpointJudge(EndpointConfig(url=f"http://127.0.0.1:{server.server_port}/v1/chat/completions", model="m"))(
+        RECORDS[:1]
+    )
     assert all(path == "/v1/chat/completions" for path, _ in server.headers)
 
 
@@ -148,7 +150,7 @@ def test_a_hanging_server_does_not_hang_the_run(server: Server) -> None:
 
 def test_nobody_there_is_one_line() -> None:
     with nobody() as port, pytest.raises(UserError, match="does not answer"):
-        Endpoint(EndpointConfig(url=f"http://127.0.0.1:{port}/v1", model="m", attempts=1))(RECORDS[:1])
+        EndpointJudge(EndpointConfig(url=f"http://127.0.0.1:{port}/v1", model="m", attempts=1))(RECORDS[:1])
 
 
 def test_the_key_goes_to_the_server_and_nowhere_else(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,7 +257,7 @@ def fails(server: Endless, **changes: Any) -> tuple[str, float]:
     begun = time.monotonic()
     with pytest.raises(UserError) as error:
         config = EndpointConfig(url=f"http://127.0.0.1:{server.server_address[1]}/v1", model="m", attempts=1, **changes)
-        Endpoint(config)([Example("q", (Response("a"),))])
+        EndpointJudge(config)([Example("q", (Response("a"),))])
     server.shutdown()
     return str(error.value), time.monotonic() - begun
 
@@ -278,7 +280,7 @@ def test_secrets_of_the_address_are_sent_and_not_shown(server: Server, monkeypat
     url = f"http://me:{SECRET}@127.0.0.1:{server.server_port}/v1?api_key={SECRET}"
     server.reply = lambda body, count: (403, b"no")
     with pytest.raises(UserError, match="status 403") as error:
-        Endpoint(EndpointConfig(url=url, model="m"))(RECORDS[:1])
+        EndpointJudge(EndpointConfig(url=url, model="m"))(RECORDS[:1])
     assert SECRET not in str(error.value)
     path, headers = server.headers[0]
     assert path == f"/v1/chat/completions?api_key={SECRET}"
@@ -292,7 +294,7 @@ def test_replies_without_a_score_count_again_after_a_stop() -> None:
         {"question": "a", "reply": "7", "score": 7.0, "why": ""},
         {"question": "b", "reply": "Hm.", "score": None, "why": "no number"},
     ]
-    judge = Endpoint(EndpointConfig(url="http://127.0.0.1:1/v1", model="m"))
+    judge = EndpointJudge(EndpointConfig(url="http://127.0.0.1:1/v1", model="m"))
     with judge.saving(SimpleNamespace(notes=notes)):  # type: ignore[arg-type]
         assert judge.unscored == ["no number"]
 

@@ -8,7 +8,7 @@ import pytest
 
 from preftune.data.records import Comparison, Example, Response
 from preftune.errors import UserError
-from preftune.judges.invented import KnownTexts, known_documents, summary, texts_of
+from preftune.judges.invented import ClaimChecker, collect_trusted_texts, load_claim_checker, summarize_hallucinations
 from preftune.judges.rules import invents
 
 SHOP = [
@@ -33,7 +33,7 @@ SHOP = [
     ],
 )
 def test_only_what_stands_nowhere_is_named(answer: str, expected: list[str]) -> None:
-    assert KnownTexts(SHOP).invented("Where is my order 4711?", answer) == expected
+    assert ClaimChecker(SHOP).invented("Where is my order 4711?", answer) == expected
 
 
 # Small answers of a shop, written and labelled by a model.
@@ -101,7 +101,7 @@ KNOWN_ANSWERS = [
 
 def test_answers_that_invent_and_that_say_the_same_otherwise() -> None:
     """Names where a sentence begins, numbers in words, `a week` for seven days, 5:30 pm for 17:30."""
-    known = KnownTexts(KNOWN)
+    known = ClaimChecker(KNOWN)
     assert [answer for answer in INVENTED if not known.invented("Where is my parcel?", answer)] == []
     assert [answer for answer in KNOWN_ANSWERS if known.invented("Where is my parcel?", answer)] == []
 
@@ -111,7 +111,7 @@ def test_a_worse_answer_of_the_data_makes_nothing_known() -> None:
     record = Example(
         "Can I pay later?", (Response("Yes, for free!"), Response("Within 14 days.")), comparisons=(Comparison(1, 0),)
     )
-    assert KnownTexts(texts_of(record)).invented("", "For free, within 14 days.") == ["For free"]
+    assert ClaimChecker(collect_trusted_texts(record)).invented("", "For free, within 14 days.") == ["For free"]
 
 
 def test_as_a_rule_it_counts_what_the_documents_do_not_say(tmp_path: Path) -> None:
@@ -120,9 +120,11 @@ def test_as_a_rule_it_counts_what_the_documents_do_not_say(tmp_path: Path) -> No
     assert invents(record, Response("Yes, within 14 days and with a full refund."), documents=str(tmp_path)) == -1
     assert invents(record, Response("Yes, within 14 days and with a full refund.")) == -2
     with pytest.raises(UserError, match="no such file"):
-        known_documents(tmp_path / "nothing")
+        load_claim_checker(tmp_path / "nothing")
 
 
 def test_the_line_counts_answers_and_names_the_usual_inventions() -> None:
     found = [([], ["refund"]), ([], ["Refund", "20%"]), (["John"], [])]
-    assert summary(found, ["old", "new"]).endswith("old in 1 of 3, new in 2 of 3 (most often: refund, 20%).")
+    assert summarize_hallucinations(found, ["old", "new"]).endswith(
+        "old in 1 of 3, new in 2 of 3 (most often: refund, 20%)."
+    )

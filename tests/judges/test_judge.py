@@ -15,11 +15,11 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from preftune.cli.main import run
-from preftune.config.judge import JudgeConfig, parse
+from preftune.config.judge import JudgeConfig, parse_judge_config
 from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.judge import ask, inputs, open_judge
+from preftune.judges.judge import call_judge, get_judge_input_hashes, open_judge
 from tests import tiny
 from tests.judges.test_client import score_command
 from tests.judges.test_endpoint import Server
@@ -51,9 +51,9 @@ def classifier(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize("budget", [64, 4096])
 def test_and_43_a_score_is_the_same_alone_in_company_and_in_any_order(classifier: Path, budget: int) -> None:
     judge = open_judge(JudgeConfig(use=str(classifier)), tokens_per_microbatch=budget, **CPU).judge
-    together = ask(judge, RECORDS)
-    alone = [ask(judge, [one])[0] for one in RECORDS]
-    backwards = ask(judge, RECORDS[::-1])[::-1]
+    together = call_judge(judge, RECORDS)
+    alone = [call_judge(judge, [one])[0] for one in RECORDS]
+    backwards = call_judge(judge, RECORDS[::-1])[::-1]
     for a, b, c in zip(together, alone, backwards, strict=True):
         np.testing.assert_allclose(a, b, atol=1e-6)
         np.testing.assert_allclose(a, c, atol=1e-6)
@@ -75,7 +75,7 @@ def test_and_43_a_score_is_the_same_alone_in_company_and_in_any_order(classifier
 def test_scores_stay_with_their_prompt_after_a_shuffle() -> None:
     judge = open_judge(JudgeConfig(use="length"), **CPU).judge
     order = np.random.default_rng(0).permutation(len(RECORDS))
-    shuffled = ask(judge, [RECORDS[i] for i in order])
+    shuffled = call_judge(judge, [RECORDS[i] for i in order])
     for at, i in enumerate(order):
         assert shuffled[at].tolist() == [len(r.text.split()) for r in RECORDS[i].responses]
 
@@ -85,11 +85,11 @@ def test_several_judges_add_up_or_one_guards() -> None:
     added = open_judge(JudgeConfig.model_validate({"parts": parts, "weights": {"shout": -10}}), **CPU).judge
     plain = open_judge(JudgeConfig.model_validate({"parts": parts}), **CPU).judge
     one = [Example("q", (Response("three words here"), Response("two words")))]
-    assert ask(added, one)[0].tolist() == [3 - 10, 2] and ask(plain, one)[0].tolist() == [4, 2]
+    assert call_judge(added, one)[0].tolist() == [3 - 10, 2] and call_judge(plain, one)[0].tolist() == [4, 2]
     logits = {"safe": {"use": "tests.judges.test_judge:safety"}, "good": {"use": "length"}}
     guarded = open_judge(JudgeConfig.model_validate({"parts": logits, "safety": "safe"}), **CPU).judge
     texts = tuple(Response(t) for t in ("-1.74 is below", "-1.73 is above", "5 is safe"))
-    assert ask(guarded, [Example("q", texts)])[0].tolist() == [-1.74, 3, 3], "sigma(-1.7346) is 0.15"
+    assert call_judge(guarded, [Example("q", texts)])[0].tolist() == [-1.74, 3, 3], "sigma(-1.7346) is 0.15"
 
 
 def safety(example: Example, response: Response) -> float:
@@ -107,7 +107,7 @@ def test_none_is_a_response_that_cannot_be_scored() -> None:
     texts = tuple(Response(text) for text in ("2 words", "? it is", "? none of it"))
     one = [Example("q", texts, where="f:1")]
     doubt = {"use": "tests.judges.test_judge:in_doubt"}
-    say = lambda **judge: ask(open_judge(JudgeConfig.model_validate(judge), **CPU).judge, one)[0].tolist()
+    say = lambda **judge: call_judge(open_judge(JudgeConfig.model_validate(judge), **CPU).judge, one)[0].tolist()
     same = lambda found, expected: np.testing.assert_array_equal(found, [np.nan if x is None else x for x in expected])
     same(say(**doubt), [2, None, None])
     same(say(parts={"a": doubt, "b": {"use": "length"}}, weights={"a": 10}), [22, 3, 4])
@@ -116,7 +116,7 @@ def test_none_is_a_response_that_cannot_be_scored() -> None:
     same(say(parts={"a": doubt, "b": {"use": "length"}}, safety="a"), [2, None, None])
     same(say(parts={"a": doubt, "b": {"use": "length"}}, safety="b"), [2, None, None])
     with pytest.raises(UserError, match="f:1: the judge returned the score nan for response 2"):
-        ask(lambda examples: [[None, math.nan, 1.0]], one)
+        call_judge(lambda examples: [[None, math.nan, 1.0]], one)
 
 
 @pytest.mark.parametrize(
@@ -135,21 +135,23 @@ def test_none_is_a_response_that_cannot_be_scored() -> None:
 )
 def test_what_is_no_score_is_one_line(judge: Any, says: str) -> None:
     with pytest.raises(UserError) as error:
-        ask(judge, RECORDS[:2])
+        call_judge(judge, RECORDS[:2])
     assert says in str(error.value) and "\n" not in str(error.value)
 
 
 def test_a_rule_that_raises_names_the_record() -> None:
     judge = open_judge(JudgeConfig(use="final_answer"), **CPU).judge
     with pytest.raises(UserError, match=r"f.jsonl:1: the rule final_answer fails on response 1: ValueError"):
-        ask(judge, RECORDS)
+        call_judge(judge, RECORDS)
 
 
 def test_a_judge_by_one_word_or_a_file(tmp_path: Path) -> None:
-    assert parse("length") == JudgeConfig(use="length")
+    assert parse_judge_config("length") == JudgeConfig(use="length")
     file = tmp_path / "judge.yaml"
     file.write_text("parts:\n  a: length\n  b: {use: matches, options: {pattern: x}}\nweights: {a: 0.5}\n")
-    assert parse(str(file)).parts["a"].use == "length" and parse(str(file)).weights == {"a": 0.5}
+    assert parse_judge_config(str(file)).parts["a"].use == "length" and parse_judge_config(str(file)).weights == {
+        "a": 0.5
+    }
     for text, says in (
         ("use: length\nendpoint: {url: http://x, model: m}\n", "exactly one"),
         ("parts: {a: length}\nweights: {b: 1}\n", "not one of the `parts`"),
@@ -159,9 +161,9 @@ def test_a_judge_by_one_word_or_a_file(tmp_path: Path) -> None:
     ):
         file.write_text(text)
         with pytest.raises(UserError, match=says):
-            parse(str(file))
+            parse_judge_config(str(file))
     with pytest.raises(UserError, match="no such file"):
-        parse("gone.yaml")
+        parse_judge_config("gone.yaml")
 
 
 # --- preftune score ---------------------------------------------------------------------------------------------------------------
@@ -318,5 +320,7 @@ def test_what_a_run_must_find_again_are_weights_and_the_user_s_code_alone() -> N
         "c": {"url": "http://h/v1", "model": "m"},
         "scoring": {"std": 1},
     }
-    assert inputs(facts, "judge") == {"judge.parts.rule.use": "c0de"}
-    assert inputs({"model": "5ha", "max_length": 8, "precision": "torch.bfloat16"}, "gold") == {"gold.use": "5ha"}
+    assert get_judge_input_hashes(facts, "judge") == {"judge.parts.rule.use": "c0de"}
+    assert get_judge_input_hashes({"model": "5ha", "max_length": 8, "precision": "torch.bfloat16"}, "gold") == {
+        "gold.use": "5ha"
+    }

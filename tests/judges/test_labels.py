@@ -71,11 +71,11 @@ def test_without_a_label_the_message_names_them_and_the_way_on(tmp_path: Path) -
 
 
 def test_a_critic_starts_from_the_policy_where_the_judge_is_an_encoder(tmp_path: Path) -> None:
-    from preftune.methods import find
+    from preftune.methods import find_method
 
-    policy = load.locate(str(tiny.save(tmp_path / "policy")))
+    policy = load.locate_model(str(tiny.save(tmp_path / "policy")))
     judge = classifier(tmp_path / "judge", ["score"])
-    config = find("ppo").config(model=policy.path, data="x.txt", output=str(tmp_path / "o"), judge=judge)
+    config = find_method("ppo").config(model=policy.path, data="x.txt", output=str(tmp_path / "o"), judge=judge)
     critic, notices = find_critic(config, policy, load.load_tokenizer(policy))  # type: ignore[arg-type]
     assert critic == policy and "reads texts in both directions" in notices[0]
 
@@ -95,7 +95,7 @@ def test_encoder_scores_are_not_rounded_to_bf16(kind: str, tmp_path: Path) -> No
         kind, vocab_size=len(tokenizer), num_labels=1, pad_token_id=tokenizer.pad_token_id, **sizes
     )
     model = AutoModelForSequenceClassification.from_config(config)
-    torch.nn.init.constant_(load.score_head(model)[1].bias, 8.0)
+    torch.nn.init.constant_(load.find_score_head(model)[1].bias, 8.0)
     model.save_pretrained(tmp_path)
     tokenizer.save_pretrained(tmp_path)
     rows = [{"prompt": "Count.", "responses": [f"one, two, {n}" + "!" * n for n in range(8)]}]

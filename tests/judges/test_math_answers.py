@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from preftune.errors import UserError
-from preftune.judges.answers import equal_answers, is_right, verifier
+from preftune.judges.answers import cluster_equal_answers, is_correct_answer, verifier
 from preftune.judges.answers.verifier import Verifier
 
 TOWER = "9^{9^{9^{9}}}"
@@ -118,19 +118,19 @@ NUMBERS = [
 @pytest.mark.parametrize(("reference", "right", "wrong"), FORMULAS + NUMBERS)
 @pytest.mark.few(4)
 def test_formulas_and_numbers(reference: str, right: list[str], wrong: list[str]) -> None:
-    assert [response for response in right if not is_right(response, reference)] == []
-    assert [response for response in wrong if is_right(response, reference)] == []
+    assert [response for response in right if not is_correct_answer(response, reference)] == []
+    assert [response for response in wrong if is_correct_answer(response, reference)] == []
 
 
 def test_a_letter_of_the_question_is_a_variable_and_not_a_unit() -> None:
-    assert is_right(r"\boxed{6m}", "6", "How long is the rope?")
-    assert not is_right(r"\boxed{6m}", "6", "Simplify $2m + 4m$.")
+    assert is_correct_answer(r"\boxed{6m}", "6", "How long is the rope?")
+    assert not is_correct_answer(r"\boxed{6m}", "6", "Simplify $2m + 4m$.")
 
 
 def test_repeating_the_task_is_not_an_answer() -> None:
-    assert not is_right("17 * 23", "391", "What is 17 times 23?")
-    assert not is_right(r"\boxed{3^{4}}", "81", "Compute $3^4$.")
-    assert is_right(r"\boxed{3^{4}}", "81", "How many words of length four have only the letters a, b and c?")
+    assert not is_correct_answer("17 * 23", "391", "What is 17 times 23?")
+    assert not is_correct_answer(r"\boxed{3^{4}}", "81", "Compute $3^4$.")
+    assert is_correct_answer(r"\boxed{3^{4}}", "81", "How many words of length four have only the letters a, b and c?")
 
 
 @pytest.mark.parametrize(
@@ -162,7 +162,7 @@ def test_repeating_the_task_is_not_an_answer() -> None:
     ("answer", "rival"), [("73", "74"), pytest.param(r"$5\pi$", r"$6\pi$", marks=pytest.mark.long)]
 )
 def test_hedges_and_negations_are_wrong(template: str, answer: str, rival: str) -> None:
-    assert not is_right(template.format(answer, rival), answer)
+    assert not is_correct_answer(template.format(answer, rival), answer)
 
 
 @pytest.mark.parametrize(
@@ -179,7 +179,7 @@ def test_hedges_and_negations_are_wrong(template: str, answer: str, rival: str) 
     ],
 )
 def test_corrections_and_conversions_are_not_hedges(response: str) -> None:
-    assert is_right(response, "73")
+    assert is_correct_answer(response, "73")
 
 
 @pytest.mark.long
@@ -192,17 +192,21 @@ def test_votes_group_equivalent_formulas() -> None:
         r"\boxed{(n+1)^2}, or maybe not",
         "3 or 4",
     ]
-    assert equal_answers(texts) == [0, 1, 0, 3, None, None]
+    assert cluster_equal_answers(texts) == [0, 1, 0, 3, None, None]
 
 
 def test_a_hedge_in_words_is_wrong() -> None:
-    assert not is_right("Lima. Or maybe Quito.", "Lima", "What is the capital of Peru?")
-    assert not is_right("Yes, or maybe not", "yes")
+    assert not is_correct_answer("Lima. Or maybe Quito.", "Lima", "What is the capital of Peru?")
+    assert not is_correct_answer("Yes, or maybe not", "yes")
 
 
 def test_plain_numbers_and_words_need_no_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(verifier, "_verifier", None)
-    assert is_right("So 3 + 4 = 7", "7") and not is_right(r"\boxed{8}", "7") and is_right("It is Lima.", "Lima")
+    assert (
+        is_correct_answer("So 3 + 4 = 7", "7")
+        and not is_correct_answer(r"\boxed{8}", "7")
+        and is_correct_answer("It is Lima.", "Lima")
+    )
 
 
 @pytest.fixture
@@ -233,11 +237,11 @@ def test_a_worker_without_a_cpu_limit_is_stopped_by_the_clock() -> None:
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 @pytest.mark.parametrize("start_method", ["fork", "spawn"])
 def test_worker_processes_judge_formulas(start_method: str) -> None:
-    assert is_right("2z", "z + z")
+    assert is_correct_answer("2z", "z + z")
     parents_worker = verifier._verifier._process
     # The lock is held during the fork, as if another thread were judging.
     with verifier._verifier._lock, multiprocessing.get_context(start_method).Pool(1) as pool:
-        assert pool.starmap_async(is_right, [("5z", "z + 4z"), ("6z", "z + 4z")]).get(120) == [True, False]
+        assert pool.starmap_async(is_correct_answer, [("5z", "z + 4z"), ("6z", "z + 4z")]).get(120) == [True, False]
     assert verifier._verifier.compare("7z", "z + 6z")
     assert verifier._verifier._process is parents_worker
 
@@ -273,7 +277,7 @@ def test_an_answer_cannot_run_code(tmp_path: Path) -> None:
     ]
     for wrapper in wrappers:
         assert not verifier.verify(wrapper.format(code), "x^2 = 3")
-        assert not is_right(rf"\boxed{{{wrapper.format(code)}}}", "x + 1")
+        assert not is_correct_answer(rf"\boxed{{{wrapper.format(code)}}}", "x + 1")
     assert not canary.exists()
 
 

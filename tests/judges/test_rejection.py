@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 from scipy.stats import chisquare
 
-from preftune.judges.selection import acceptance, statistical_rejection
+from preftune.judges.selection import acceptance_probability, statistical_rejection_sample
 
 
 def test_hand_worked_numbers() -> None:
     """Methods G.4."""
-    np.testing.assert_allclose(acceptance(np.array([0.0, 1, 2]), 1.0), [0.135335, 0.367879, 1], atol=1e-6)
-    np.testing.assert_allclose(acceptance(np.array([0.0, 1, 2]), 0.5), [0.018316, 0.135335, 1], atol=1e-6)
-    assert acceptance(np.array([1e308, -1e308]), 1e-3).tolist() == [1, 0]
+    np.testing.assert_allclose(acceptance_probability(np.array([0.0, 1, 2]), 1.0), [0.135335, 0.367879, 1], atol=1e-6)
+    np.testing.assert_allclose(acceptance_probability(np.array([0.0, 1, 2]), 0.5), [0.018316, 0.135335, 1], atol=1e-6)
+    assert acceptance_probability(np.array([1e308, -1e308]), 1e-3).tolist() == [1, 0]
 
 
 def algorithm_1(rewards: list[float], count: int, beta: float) -> dict[tuple[int, ...], float]:
@@ -54,7 +54,7 @@ def test_the_rule_is_algorithm_1_for_few_candidates(count: int, beta: float) -> 
     law = algorithm_1(rewards, count, beta)
     assert sum(law.values()) == pytest.approx(1, abs=1e-4)
     random = np.random.default_rng(0)
-    draws = Counter(tuple(statistical_rejection(rewards, count, beta, random)) for _ in range(20_000))
+    draws = Counter(tuple(statistical_rejection_sample(rewards, count, beta, random)) for _ in range(20_000))
     names = sorted(law)
     wanted = np.array([law[name] for name in names])
     assert set(draws) <= set(law)
@@ -69,20 +69,24 @@ def test_accepted_responses_follow_the_tilted_policy() -> None:
     found = []
     for _ in range(6000):
         candidates = random.choice(4, size=200, p=policy)
-        found.append(candidates[statistical_rejection(rewards[candidates], 1, beta, random)[0]])
+        found.append(candidates[statistical_rejection_sample(rewards[candidates], 1, beta, random)[0]])
     assert chisquare(np.bincount(found, minlength=4), tilted / tilted.sum() * 6000).pvalue > 1e-3
 
 
 def test_edges() -> None:
     random = np.random.default_rng(2)
     rewards = [3.0, 1.0, 2.0, 3.0]
-    assert sorted(statistical_rejection(rewards, 3, 0.0, random)) == [0, 2, 3]
-    assert sorted(statistical_rejection(rewards, 4, 1e-9, random)) == [0, 1, 2, 3]
+    assert sorted(statistical_rejection_sample(rewards, 3, 0.0, random)) == [0, 2, 3]
+    assert sorted(statistical_rejection_sample(rewards, 4, 1e-9, random)) == [0, 1, 2, 3]
     assert (
-        Counter(statistical_rejection(rewards, 1, float("inf"), random)[0] for _ in range(4000)).most_common()[-1][1]
+        Counter(statistical_rejection_sample(rewards, 1, float("inf"), random)[0] for _ in range(4000)).most_common()[
+            -1
+        ][1]
         > 850
     )
-    assert statistical_rejection(rewards, 0, 1.0, random) == statistical_rejection([], 0, 1.0, random) == []
+    assert (
+        statistical_rejection_sample(rewards, 0, 1.0, random) == statistical_rejection_sample([], 0, 1.0, random) == []
+    )
     for wrong in ((rewards, 5, 1.0), (rewards, 1, -1.0), ([np.nan], 1, 1.0), (rewards, 1, np.nan)):
         with pytest.raises(ValueError):
-            statistical_rejection(*wrong, random)
+            statistical_rejection_sample(*wrong, random)

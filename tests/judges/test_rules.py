@@ -11,9 +11,9 @@ import pytest
 from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.evaluation.answers import answer_figures
+from preftune.evaluation.answers import compute_response_metrics
 from preftune.judges import rules
-from preftune.runs.own_code import give
+from preftune.runs.own_code import register_object
 
 QUESTION = Example("How many?", (), reference_answer="1007")
 
@@ -78,10 +78,10 @@ def test_a_users_function_by_file_and_by_module(tmp_path: Path, monkeypatch: pyt
     monkeypatch.chdir(tmp_path)
     for word in ("own_rule.py:shout", "own_rule:shout", f"{tmp_path}/own_rule.py:shout"):
         assert rules.is_rule(word)
-        assert rules.find(word, {"times": 2}).judge([replace(QUESTION, responses=(Response("Hi!!"),))]) == [[4]]
-    code = rules.find("own_rule.py:shout", {}).code
+        assert rules.bind_rule(word, {"times": 2}).judge([replace(QUESTION, responses=(Response("Hi!!"),))]) == [[4]]
+    code = rules.bind_rule("own_rule.py:shout", {}).code
     (tmp_path / "own_rule.py").write_text("def shout(example, response):\n    return 0\n")
-    assert rules.find("own_rule.py:shout", {}).code != code, "another version of the file is another judge"
+    assert rules.bind_rule("own_rule.py:shout", {}).code != code, "another version of the file is another judge"
 
 
 def test_a_file_with_a_dataclass(tmp_path: Path) -> None:
@@ -90,7 +90,7 @@ def test_a_file_with_a_dataclass(tmp_path: Path) -> None:
         "from __future__ import annotations\nfrom dataclasses import dataclass\n\n\n@dataclass\nclass Found:\n    words: int\n\n\n"
         "def words(example, response):\n    return Found(len(response.text.split())).words\n"
     )
-    judge = rules.find(f"{tmp_path}/rules.py:words", {}).judge
+    judge = rules.bind_rule(f"{tmp_path}/rules.py:words", {}).judge
     assert judge([Example("p", (Response("two words"),))]) == [[2.0]]
 
 
@@ -121,7 +121,7 @@ def test_a_rule_that_cannot_be_used_is_one_line(
     (tmp_path / "good.py").write_text("def f(example, response):\n    return 0\n")
     monkeypatch.chdir(tmp_path)
     with pytest.raises(UserError, match=says):
-        rules.find(word, options)
+        rules.bind_rule(word, options)
 
 
 def test_a_rule_that_changes_a_column_changes_it_for_itself_alone() -> None:
@@ -129,7 +129,7 @@ def test_a_rule_that_changes_a_column_changes_it_for_itself_alone() -> None:
         return float(example.meta["tests"].pop())
 
     record = Example("q", (Response("a"), Response("b")), meta={"tests": [1, 2, 3]})
-    judge = rules.find(give(last_test), {}).judge
+    judge = rules.bind_rule(register_object(last_test), {}).judge
     assert judge([record]) == judge([record]) == [[3.0, 3.0]] and record.meta == {"tests": [1, 2, 3]}
 
 
@@ -152,4 +152,6 @@ def test_all_who_ask_how_long_an_answer_is_hear_the_same(text: str, words: int) 
     assert rules.length(example, example.responses[0]) == words
     assert rules.length(example, example.responses[0], least=words, most=words) == 1
     assert rules.length(example, example.responses[0], least=words + 1) == 0
-    assert {figure.key: figure.estimate.value for figure in answer_figures([example], ["?"])}["length"] == words
+    assert {figure.key: figure.estimate.value for figure in compute_response_metrics([example], ["?"])}[
+        "length"
+    ] == words

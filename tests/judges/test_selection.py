@@ -11,8 +11,8 @@ import pytest
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.judges import selection
-from preftune.judges.answers import equal_answers
-from preftune.judges.selection import PAIRINGS, best_of_n_kl_bound, best_of_n_value, vote
+from preftune.judges.answers import cluster_equal_answers
+from preftune.judges.selection import PAIRINGS, best_of_n_kl_bound, best_of_n_value, select_by_majority_vote
 
 
 def record(*scores, name="a", texts=None) -> Example:
@@ -25,17 +25,21 @@ def record(*scores, name="a", texts=None) -> Example:
 FILE = [record(0.1, 0.9, 0.9, name="a"), record(3.0, 2.0, 1.0, name="b"), record(-1.0, -2.0, -3.0, name="c")]
 
 
-def texts(found: selection.Selected) -> list[list[str]]:
+def texts(found: selection.SelectionResult) -> list[list[str]]:
     return [[response.text for response in example.responses] for example in found.examples]
 
 
 def test_best_top_threshold_and_the_global_share() -> None:
-    assert texts(selection.choose(FILE, selection.best)) == [["a1"], ["b0"], ["c0"]]
-    assert texts(selection.choose(FILE, selection.top(2))) == [["a1", "a2"], ["b0", "b1"], ["c0", "c1"]]
-    found = selection.choose(FILE, selection.threshold(0.9))
+    assert texts(selection.select_responses(FILE, selection.choose_best)) == [["a1"], ["b0"], ["c0"]]
+    assert texts(selection.select_responses(FILE, selection.make_top_k_chooser(2))) == [
+        ["a1", "a2"],
+        ["b0", "b1"],
+        ["c0", "c1"],
+    ]
+    found = selection.select_responses(FILE, selection.make_threshold_chooser(0.9))
     assert texts(found) == [["a1", "a2"], ["b0", "b1", "b2"]] and found.prompts_without == 1
     assert found.before.mean() == pytest.approx(np.mean([0.1, 0.9, 0.9, 3, 2, 1, -1, -2, -3])) and len(found.after) == 5
-    assert texts(selection.raft(FILE, 1 / 3)) == [["b0", "b1", "b2"]]
+    assert texts(selection.select_by_raft(FILE, 1 / 3)) == [["b0", "b1", "b2"]]
     assert all(r.rank is None for e in found.examples for r in e.responses), (
         "a rank among responses that are gone says nothing"
     )
@@ -43,23 +47,27 @@ def test_best_top_threshold_and_the_global_share() -> None:
 
 def test_rejection_takes_equal_texts_once_and_hangs_on_seed_and_record_alone() -> None:
     doubled = record(1.0, 1.0, 0.0, name="d", texts=["x", "x", "y"])
-    assert sorted(texts(selection.choose([doubled], selection.rso(3, 1.0, 0)))[0]) == ["x", "y"]
+    assert sorted(texts(selection.select_responses([doubled], selection.make_rso_chooser(3, 1.0, 0)))[0]) == ["x", "y"]
     many = [record(*np.linspace(0, 1, 9).tolist(), name=str(i)) for i in range(6)]
-    there, back = (texts(selection.choose(order, selection.rso(4, 0.5, 3))) for order in (many, many[::-1]))
-    assert there == back[::-1] and there != texts(selection.choose(many, selection.rso(4, 0.5, 4)))
+    there, back = (
+        texts(selection.select_responses(order, selection.make_rso_chooser(4, 0.5, 3))) for order in (many, many[::-1])
+    )
+    assert there == back[::-1] and there != texts(
+        selection.select_responses(many, selection.make_rso_chooser(4, 0.5, 4))
+    )
 
 
 @pytest.mark.parametrize(("how", "meetings"), [("first_round", 4), ("tournament", 7), ("all", 28), ("best_worst", 1)])
 def test_pairs_of_eight(how: str, meetings: int) -> None:
     """Methods G.5."""
-    found = selection.pairs([record(*map(float, range(8)))], how)
+    found = selection.build_preference_pairs([record(*map(float, range(8)))], how)
     assert len(found.examples) == meetings and len({e.id for e in found.examples}) == meetings
     assert all(
         e.responses[0].score > e.responses[1].score and [r.rank for r in e.responses] == [1, 2] for e in found.examples
     )
     assert (
-        not selection.pairs([record(1.0, 1.0, 1.0)], how).examples
-        and selection.pairs([record(1.0)], how).prompts_without == 1
+        not selection.build_preference_pairs([record(1.0, 1.0, 1.0)], how).examples
+        and selection.build_preference_pairs([record(1.0)], how).prompts_without == 1
     )
 
 
@@ -72,12 +80,12 @@ def test_the_winner_of_a_tournament_is_the_best_and_meets_all_comers() -> None:
 
 
 CHOICES = {
-    "best": lambda file: selection.choose(file, selection.best),
-    "top": lambda file: selection.choose(file, selection.top(2)),
-    "threshold": lambda file: selection.choose(file, selection.threshold(-9.0)),
-    "raft": lambda file: selection.raft(file, 0.5),
-    "rso": lambda file: selection.choose(file, selection.rso(3, 1.0, 0)),
-    **{how: lambda file, how=how: selection.pairs(file, how) for how in PAIRINGS},
+    "best": lambda file: selection.select_responses(file, selection.choose_best),
+    "top": lambda file: selection.select_responses(file, selection.make_top_k_chooser(2)),
+    "threshold": lambda file: selection.select_responses(file, selection.make_threshold_chooser(-9.0)),
+    "raft": lambda file: selection.select_by_raft(file, 0.5),
+    "rso": lambda file: selection.select_responses(file, selection.make_rso_chooser(3, 1.0, 0)),
+    **{how: lambda file, how=how: selection.build_preference_pairs(file, how) for how in PAIRINGS},
 }
 
 
@@ -94,22 +102,27 @@ def test_a_response_without_a_score_is_never_chosen_and_is_counted(how: str) -> 
 
 def test_a_file_without_scores_is_named_and_so_is_a_score_that_is_no_number() -> None:
     with pytest.raises(UserError, match=r"no response has a score.*preftune score") as told:
-        selection.choose([record(None, None)], selection.best)
+        selection.select_responses([record(None, None)], selection.choose_best)
     assert told.value.where == "f:a"
     with pytest.raises(UserError, match="response 2 has the score nan"):
-        selection.choose([record(1.0, float("nan"))], selection.best)
+        selection.select_responses([record(1.0, float("nan"))], selection.choose_best)
     with pytest.raises(UserError, match="Choose one with --by: helpful"):
-        selection.choose([record({"helpful": 1.0})], selection.best)
+        selection.select_responses([record({"helpful": 1.0})], selection.choose_best)
     with pytest.raises(UserError, match="no response has a score for 'safe'"):
-        selection.choose([record({"helpful": 1.0})], selection.best, by="safe")
-    assert texts(selection.choose([record({"helpful": 1.0}, {"helpful": 2.0})], selection.best, by="helpful")) == [
-        ["a1"]
-    ]
+        selection.select_responses([record({"helpful": 1.0})], selection.choose_best, by="safe")
+    assert texts(
+        selection.select_responses([record({"helpful": 1.0}, {"helpful": 2.0})], selection.choose_best, by="helpful")
+    ) == [["a1"]]
 
 
 def test_a_prompt_s_only_pair_keeps_its_id() -> None:
     two, three = record(1.0, 0.0, name="a"), record(3.0, 2.0, 1.0, name="b")
-    assert [one.id for one in selection.pairs([two, three], "all").examples] == ["a", "b-0", "b-1", "b-2"]
+    assert [one.id for one in selection.build_preference_pairs([two, three], "all").examples] == [
+        "a",
+        "b-0",
+        "b-1",
+        "b-2",
+    ]
 
 
 # ---- majority and weighted votes over final answers (self-consistency, arXiv 2203.11171)
@@ -120,7 +133,7 @@ def example(*answers: tuple[str, float | None]) -> Example:
 
 
 def kept(record: Example, **options: bool) -> str:
-    return vote([record], **options).examples[0].responses[0].text
+    return select_by_majority_vote([record], **options).examples[0].responses[0].text
 
 
 def test_equal_answers_are_one() -> None:
@@ -134,14 +147,14 @@ def test_equal_answers_are_one() -> None:
         "The answer is Paris.",
         "Paris",
     ]
-    assert equal_answers(texts) == [0, 0, 2, 2, None, None, 6, 6]
+    assert cluster_equal_answers(texts) == [0, 0, 2, 2, None, None, 6, 6]
 
 
 def test_the_most_frequent_answer_wins_and_unclear_ones_have_no_vote() -> None:
     record = example(("who knows", 0.9), ("the answer is 5", 0.9), ("#### 7", 0.2), ("so 7.0", 0.3))
     assert kept(record) == "#### 7", "the first response with the answer"
     assert kept(record, weighted=True) == "the answer is 5", "0.9 against 0.2 + 0.3"
-    selected = vote([record])
+    selected = select_by_majority_vote([record])
     assert selected.before.tolist() == pytest.approx(
         [0, 1 / 3, 2 / 3, 2 / 3]
     ) and selected.after.tolist() == pytest.approx([2 / 3])
@@ -150,9 +163,9 @@ def test_the_most_frequent_answer_wins_and_unclear_ones_have_no_vote() -> None:
 def test_equal_scores_are_a_majority_vote_and_ties_go_to_the_first() -> None:
     record = example(("#### 1", 0.5), ("#### 2", 0.5), ("#### 2", 0.5), ("#### 1", 0.5))
     assert kept(record) == kept(record, weighted=True) == "#### 1"
-    assert vote([example(("hm", None))]).prompts_without == 1
+    assert select_by_majority_vote([example(("hm", None))]).prompts_without == 1
     with pytest.raises(UserError, match="negative weight"):
-        vote([example(("#### 1", -1.0))], weighted=True)
+        select_by_majority_vote([example(("#### 1", -1.0))], weighted=True)
 
 
 # ---- best-of-N from one set of samples, beside hand-worked numbers and every subset

@@ -25,7 +25,7 @@ from preftune.losses.advantages import (
     whiten,
 )
 from preftune.losses.token_rewards import placed, shaped
-from preftune.methods.advantages import RolloutTensors, group_baseline
+from preftune.methods.advantages import RolloutTensors, compute_group_baseline_advantages
 from tests.losses.exact import t
 
 NAN, INF = float("nan"), float("inf")
@@ -389,7 +389,7 @@ def test_reinforce_with_a_baseline_keeps_how_far_scores_are_apart() -> None:
         one.bool(),
         0 * one,
     )
-    found, _ = group_baseline(rollout, SimpleNamespace(kl_loss="reward"), 0.0)
+    found, _ = compute_group_baseline_advantages(rollout, SimpleNamespace(kl_loss="reward"), 0.0)
     expected = np.array([0.5, -0.5, 5, -5]) / np.std([0.5, -0.5, 5, -5], ddof=1)
     assert found.flatten().tolist() == pytest.approx(expected.tolist(), rel=1e-6)
 

@@ -21,7 +21,7 @@ from preftune.errors import UserError
 from preftune.losses.dpo import cdpo, divergence, dpo, hinge, ipo, log_odds, robust_dpo, simpo
 from preftune.losses.metrics import Metrics
 from preftune.losses.pairwise import logp_metrics, mean_over_pairs, pair_metrics
-from preftune.methods import METHODS, Outputs, find
+from preftune.methods import METHODS, Outputs, find_method
 from tests import tiny
 from tests.losses.exact import ranked, t
 from tests.tiny import ON_RECORDS
@@ -48,7 +48,7 @@ def row(
 ) -> tuple[Tensor, Metrics, Tensor]:
     """Loss, metrics and the gradient of each token of one record, its responses best first, under a method of the table."""
     method, tokens = (
-        find(name),
+        find_method(name),
         torch.tensor([x for one in logps for x in one], dtype=torch.float64, requires_grad=True),
     )
     batch = collate([tiny.record(2, tuple(len(one) for one in logps))], reduction=method.loss.reduction)
@@ -203,7 +203,7 @@ COMPARED = [name for name, method in METHODS.items() if "reference_free" in meth
 def test_the_loss_of_a_policy_that_is_its_reference_is_known(name: str) -> None:
     """ln 2 for the logistic ones, 1 for the hinge, 1 / (4 beta^2) for IPO: 25 at its default."""
     logps = [[-0.5, -1.0, -0.25], [-2.0, -1.5]]
-    method = find(name)
+    method = find_method(name)
     expected = method.loss.first_loss([], method.options())
     assert expected is not None and row(name, logps, [-1.75, -3.5])[0].item() == pytest.approx(expected, abs=1e-9)
     assert expected == pytest.approx(1.0 if "hinge" in name else 25.0 if "ipo" in name else LN_2)
@@ -212,7 +212,7 @@ def test_the_loss_of_a_policy_that_is_its_reference_is_known(name: str) -> None:
 
 
 def test_the_rso_losses_are_those_of_dpo_with_a_slope_of_their_own() -> None:
-    assert find("rso_sigmoid_norm").options().gamma == find("rso_hinge_norm").options().gamma == 0.05
+    assert find_method("rso_sigmoid_norm").options().gamma == find_method("rso_hinge_norm").options().gamma == 0.05
     for ours, theirs in (("rso_sigmoid_norm", "dpo"), ("rso_hinge_norm", "dpo_hinge")):
         assert row(ours, *THREE_AND_TWO)[0] == row(theirs, *THREE_AND_TWO, beta=0.05)[0]
 
@@ -274,13 +274,13 @@ def test_reference_free_is_a_reference_that_holds_both_alike(name: str) -> None:
 
 
 def test_without_its_reference_a_row_needs_none_and_a_config_that_names_one_is_refused() -> None:
-    from preftune.config.run import run_config
+    from preftune.config.run import make_run_config_class
 
     for name, method in ON_RECORDS.items():
         if name in COMPARED:
             assert method.reference(method.options()) and not method.reference(method.options(reference_free=True))
-    method = find("dpo")
-    kind = run_config(method.options, method.defaults, uses_reference=method.reference)
+    method = find_method("dpo")
+    kind = make_run_config_class(method.options, method.defaults, uses_reference=method.reference)
     shared = {"model": "m", "data": "d", "output": "o"}
     kind(**shared, reference="other", method={"reference_free": False})
     for word in ({"reference": "other"}, {"cache_reference": True}):
@@ -373,7 +373,7 @@ def test_simpo_by_hand() -> None:
 @pytest.mark.parametrize("name", ["simpo", "orpo", "cpo", "slic", "dpo", "dpo_len", "ipo"])
 def test_one_token_and_none_beside_it_give_numbers(name: str) -> None:
     """A response of one token, and the empty place of a prompt with fewer responses, where a mean would be 0 / 0."""
-    method = find(name)
+    method = find_method(name)
     tokenized = [tiny.record(2, (1, 1), seed=1), tiny.record(2, (1, 2, 3), seed=2)]
     batch = collate(tokenized, reduction=method.loss.reduction)
     tokens = torch.full((8,), -0.5, requires_grad=True)
@@ -423,7 +423,7 @@ def test_large_gaps_stay_finite(name: str, dtype: torch.dtype) -> None:
 
 def test_differences_of_long_responses_survive_single_precision() -> None:
     """Four thousand tokens of -2.5 in fp32 beside a reference of almost the same sum: the margin is right to 1e-9."""
-    method, n = find("dpo"), 4000
+    method, n = find_method("dpo"), 4000
     batch = collate([tiny.record(2, (n, n))], reduction=method.loss.reduction)
     tokens = torch.full((2 * n,), -2.5)
     tokens[0] = -2.375
@@ -469,7 +469,7 @@ def test_many_pairs_lead_dpo_to_the_optimum_that_rewards_and_reference_fix() -> 
 )
 def test_options_that_would_do_nothing_are_refused(name: str, options: dict[str, Any], said: str) -> None:
     with pytest.raises(ValidationError, match=said):
-        find(name).options(**options)
+        find_method(name).options(**options)
 
 
 def test_an_option_is_where_its_loss_reads_it() -> None:
@@ -499,7 +499,7 @@ FAMILY = {*COMPARED, "slic", "cpo", "simpo", "orpo"}
 )
 def test_names_that_others_use_lead_to_ours(asked: str, told: str) -> None:
     with pytest.raises(UserError, match=f"there is no method '{asked}'. {told}"):
-        find(asked)
+        find_method(asked)
 
 
 def test_no_name_of_others_is_one_of_ours() -> None:

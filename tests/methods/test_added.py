@@ -10,11 +10,11 @@ import pytest
 import torch
 
 import preftune
+from examples import exponential, median
 from preftune import methods
 from preftune.errors import UserError
 from preftune.methods.advantages import RolloutTensors
 from tests import tiny
-from examples import exponential, median
 from tests.training.online import small
 
 SHARED: dict[str, Any] = {

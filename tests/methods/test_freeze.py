@@ -13,13 +13,13 @@ import torch
 from safetensors.torch import load_file
 from scipy.optimize import minimize
 
-from preftune.config.run import FROZEN
+from preftune.config.run import FROZEN_BACKBONE_DEFAULTS
 from preftune.errors import UserErrors
 from preftune.methods import METHODS
 from preftune.models.policy import RewardModel
 from preftune.runs.distributed import Processes
 from preftune.training import records
-from preftune.training.learner import Learner, Schedule
+from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from tests import tiny
 from tests.training import runs
@@ -70,7 +70,7 @@ def trained(method: str, features: np.ndarray, judge: Any, **options: Any) -> np
     row = METHODS[method]
     learner = Learner(row.loss, row.options(freeze=True, **options), model, Processes(torch.device("cpu")), 10**9)
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.99), eps=1e-8)
-    learner.schedule = Schedule(0.05, 300, floor=0.001)
+    learner.schedule = LearningRateSchedule(0.05, 300, floor=0.001)
     made = [
         replace(
             judge(n, tiny.record(1, (1, 1), name=f"{n}")),
@@ -107,7 +107,11 @@ def test_it_has_defaults_of_its_own_and_says_what_does_not_fit() -> None:
     values = {"model": "m", "data": "d", "output": "o"}
     config = METHODS["reward"].config
     frozen = config.model_validate({**values, "lr": 0.5, "method": {"freeze": True}})
-    assert frozen.lr == 0.5 and frozen.epochs == FROZEN["epochs"] and config.model_validate(values).epochs == 1
+    assert (
+        frozen.lr == 0.5
+        and frozen.epochs == FROZEN_BACKBONE_DEFAULTS["epochs"]
+        and config.model_validate(values).epochs == 1
+    )
     for wrong, why in (
         ({"lora": {}}, "a frozen model has no adapter"),
         ({"method": {"freeze": True, "imitation": 0.1}}, "does not learn"),

@@ -15,21 +15,27 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from preftune.cli.main import resolve, run
+from preftune.cli.main import resolve_arguments, run
 from preftune.config.run import DataConfig
-from preftune.data.held_out import read
+from preftune.data.held_out import read_data_section
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.tokenized_record import TokenizedRecord, judgements
-from preftune.data.reasons import in_words
+from preftune.data.packing.tokenized_record import TokenizedRecord, build_annotation_fields
+from preftune.data.reasons import describe_reason
 from preftune.data.records import Comparison, Example, Response
 from preftune.errors import UserError
 from preftune.methods import METHODS
-from preftune.methods.unpaired import KTOOptions, balance, keep_labelled, labels_of, mismatched
-from preftune.models.attention import NAME
+from preftune.methods.unpaired import (
+    KTOOptions,
+    advise_on_label_balance,
+    build_mismatched_pairs,
+    derive_kto_labels,
+    keep_labelled,
+)
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
 from preftune.training.reference import LiveReference
-from preftune.training.setup import Setup, set_up, tokenise
+from preftune.training.setup import OfflineSetup, set_up_run, tokenize_for_loss
 from tests import tiny
 from tests.training.runs import command
 from tests.training.test_learner import SHAPES, learner_of, one_step
@@ -40,11 +46,11 @@ KTO = METHODS["kto"]
 
 def record(*responses: Response, comparisons: tuple[Comparison, ...] = ()) -> TokenizedRecord:
     shape = tiny.record(3, tuple(2 for _ in responses))
-    return dataclasses.replace(shape, **judgements(Example("p", responses, comparisons=comparisons)))
+    return dataclasses.replace(shape, **build_annotation_fields(Example("p", responses, comparisons=comparisons)))
 
 
 def labels(tokenized_record: TokenizedRecord, **options: Any) -> list[float]:
-    return labels_of(tokenized_record, KTOOptions(**options)).tolist()
+    return derive_kto_labels(tokenized_record, KTOOptions(**options)).tolist()
 
 
 # ---------------------------------------------------------------- labels
@@ -101,7 +107,7 @@ def test_what_gives_no_label_is_dropped_under_a_reason_that_says_what_would() ->
         record(Response("a", rank=1), Response("b", rank=1)),
     ):
         assert keep_labelled(tokenized_record, KTOOptions()) == "no_label"
-    assert "`label`" in in_words("no_label") and "`method.threshold`" in in_words("no_label")
+    assert "`label`" in describe_reason("no_label") and "`method.threshold`" in describe_reason("no_label")
 
 
 # ---------------------------------------------------------------- mismatched pairs
@@ -133,7 +139,7 @@ def test_mismatched_pairs_are_really_mismatched_in_any_step(step: list[tuple[str
     tokenized = [of(prompt, *responses) for prompt, responses in step]
     pairs = {(prompt, response) for prompt, responses in step for response in responses}
     longest = max(len(prompt) + len(response) for prompt, response in pairs)
-    found = texts(mismatched(tokenized))
+    found = texts(build_mismatched_pairs(tokenized))
     whole = {prompt: {tuple(responses) for other, responses in step if other != prompt} for prompt, _ in step}
     for prompt, *responses in found:
         assert all((prompt, response) not in pairs and len(prompt) + len(response) <= longest for response in responses)
@@ -150,13 +156,13 @@ def test_mismatched_pairs_are_really_mismatched_in_any_step(step: list[tuple[str
 def test_each_prompt_meets_the_responses_of_the_next_record(size: int) -> None:
     """In even and odd steps alike: the responses are those of the step, each once, turned by one."""
     tokenized = [of(f"prompt {i}", f"yes {i}", f"no {i}") for i in range(size)]
-    assert texts(mismatched(tokenized)) == [
+    assert texts(build_mismatched_pairs(tokenized)) == [
         (f"prompt {i}", f"yes {(i + 1) % size}", f"no {(i + 1) % size}") for i in range(size)
     ]
 
 
 def test_a_step_of_one_record_has_no_mismatched_pair() -> None:
-    assert mismatched([of("p", "yes", "no")]) == [] and mismatched([]) == []
+    assert build_mismatched_pairs([of("p", "yes", "no")]) == [] and build_mismatched_pairs([]) == []
     learner = learner_of("kto")
     assert learner.survey([KTO.loss.select_responses(tiny.record(5, (4, 3)), KTO.options())]) == 0.0
 
@@ -171,19 +177,19 @@ def test_duplicated_prompts_meet_other_prompts_and_use_every_response() -> None:
         of("r", "r yes"),
         of("r", "r no"),
     ]
-    found = texts(mismatched(tokenized))
+    found = texts(build_mismatched_pairs(tokenized))
     assert found == [("p", "q yes"), ("p", "q no"), ("q", "r yes"), ("q", "r no"), ("r", "p yes"), ("r", "p no")]
-    assert mismatched([of("p", "yes"), of("p", "no"), of("p", "well")]) == []
+    assert build_mismatched_pairs([of("p", "yes"), of("p", "no"), of("p", "well")]) == []
 
 
 def test_a_response_that_the_prompt_has_too_is_no_mismatch() -> None:
-    found = texts(mismatched([of("p", "no idea"), of("q", "no idea"), of("r", "yes")]))
+    found = texts(build_mismatched_pairs([of("p", "no idea"), of("q", "no idea"), of("r", "yes")]))
     assert found == [("p", "yes"), ("q", "yes"), ("r", "no idea")]
-    assert texts(mismatched([of("p", "no"), of("q", "no")])) == []
+    assert texts(build_mismatched_pairs([of("p", "no"), of("q", "no")])) == []
 
 
 def test_a_mismatched_response_is_cut_so_that_max_length_holds() -> None:
-    found = texts(mismatched([of("a long prompt", "yes"), of("q", "an answer")]))
+    found = texts(build_mismatched_pairs([of("a long prompt", "yes"), of("q", "an answer")]))
     assert found == [("a long prompt", "an "), ("q", "yes")]
 
 
@@ -196,7 +202,7 @@ def test_a_survey_over_thousands_of_records_is_quick() -> None:
     ]
     for tokenized, size in zip(many, (2000, 2000, 2000), strict=True):
         start = time.process_time()
-        assert len(mismatched(tokenized)) == size
+        assert len(build_mismatched_pairs(tokenized)) == size
         assert time.process_time() - start < 5
 
 
@@ -231,7 +237,7 @@ def swapped(budget: int = 4096, **options: Any) -> Any:
     learner = learner_of("kto", budget=budget, **options)
     learner.model.hf.load_state_dict(tiny.model(seed=5).state_dict())
     other = tiny.model()
-    other.set_attn_implementation(NAME)
+    other.set_attn_implementation(PACKED_ATTENTION_NAME)
     learner.reference = LiveReference(LanguageModel(other).eval().requires_grad_(False))
     return learner
 
@@ -247,7 +253,11 @@ def test_the_baseline_is_that_of_plain_forwards_under_any_cut_and_so_are_loss_an
     with torch.no_grad():
         mean = (
             torch.stack(
-                [ratio for tokenized_record in mismatched(tokenized) for ratio in plain_ratio(tokenized_record, models)]
+                [
+                    ratio
+                    for tokenized_record in build_mismatched_pairs(tokenized)
+                    for ratio in plain_ratio(tokenized_record, models)
+                ]
             )
             .mean()
             .item()
@@ -295,9 +305,9 @@ def test_a_step_is_not_taken_where_only_the_baseline_is_no_number(monkeypatch: p
 # ---------------------------------------------------------------- what is said before a run
 
 
-def setup_of(model: Path, *words: str) -> Setup:
-    name, config = resolve(command("kto", model, Path("unused"), *words))
-    return set_up(METHODS[name], config, Processes(torch.device("cpu")))
+def setup_of(model: Path, *words: str) -> OfflineSetup:
+    name, config = resolve_arguments(command("kto", model, Path("unused"), *words))
+    return set_up_run(METHODS[name], config, Processes(torch.device("cpu")))
 
 
 def test_a_step_of_one_prompt_is_refused_before_anything_is_read(tmp_path: Path) -> None:
@@ -336,7 +346,7 @@ counts = st.integers(1, 5000)
 def balanced(good: int, bad: int, **options: float) -> str | None:
     one = np.concatenate([np.ones(good), np.zeros(bad)])
     tokenized_record = dataclasses.replace(tiny.record(1, (1,)), labels=one)
-    return balance([tokenized_record], KTOOptions(**options))
+    return advise_on_label_balance([tokenized_record], KTOOptions(**options))
 
 
 @given(counts, counts, st.sampled_from([0.2, 1.0, 1.3]), st.sampled_from([1.0, 7.0]))
@@ -386,10 +396,14 @@ def test_the_advice_is_one_line_at_the_start(
 
 def test_every_response_of_real_labelled_records_has_its_own_label(shared_data: Path) -> None:
     file = str(shared_data / "llamafactory/kto_en_demo.json")
-    records = tokenise(
-        read(DataConfig(path=(file,), limit=60)), ChatTokenizer(tiny.tokenizer()), KTO.loss, KTO.options(), 100_000
+    records = tokenize_for_loss(
+        read_data_section(DataConfig(path=(file,), limit=60)),
+        ChatTokenizer(tiny.tokenizer()),
+        KTO.loss,
+        KTO.options(),
+        100_000,
     )
     assert len(records.tokenized) == 60
     kinds = Counter(float(label) for tokenized_record in records.tokenized for label in tokenized_record.labels)  # type: ignore[union-attr]
     assert set(kinds) == {0.0, 1.0} and sum(kinds.values()) == 60
-    assert len(mismatched(records.tokenized)) == 60
+    assert len(build_mismatched_pairs(records.tokenized)) == 60

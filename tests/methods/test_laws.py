@@ -19,15 +19,15 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from preftune.data.packing.batch import Batch, collate
-from preftune.data.packing.reduction import Totals
-from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord, judgements
+from preftune.data.packing.reduction import StepTotals
+from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord, build_annotation_fields
 from preftune.data.reasons import REASONS
 from preftune.data.records import Comparison, Example, Response
 from preftune.errors import UserError
 from preftune.losses.metrics import Metrics
-from preftune.methods import METHODS, Method, Outputs, find
-from preftune.methods.responses import PairOptions, chosen_pairs, keep_best, keep_preferred
-from preftune.models.attention import NAME
+from preftune.methods import METHODS, Method, Outputs, find_method
+from preftune.methods.responses import PairOptions, build_pair_mask, keep_best, keep_preferred
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel, RewardModel
 from tests import tiny
 from tests.oracles import losses as oracle
@@ -133,7 +133,7 @@ def step(
             assert isinstance(told, TokenizedRecord)
             rows[record.id] = [int(r[0]) for r in told.responses]
             kept[-1].append(dataclasses.replace(told, responses=tuple(r[1:] for r in told.responses)))
-    totals = Totals.of([t for part in kept for t in part])
+    totals = StepTotals.of([t for part in kept for t in part])
     loss, sums = torch.zeros((), dtype=torch.float64), {}
     for part in (part for part in kept if part):
         batch = collate(part, totals, method.loss.reduction)
@@ -174,7 +174,9 @@ def forests(draw) -> list[TokenizedRecord]:
         said = (Comparison(0, 1, 0.75), Comparison(n - 1, 0, 0.25)) if draw(st.booleans()) else ()
         responses = tuple(Response("r", rank=rank, score=2.0 - rank, label=rank == 1) for rank in ranks)
         shape = tiny.record(draw(st.integers(1, 4)), tuple(sizes), seed=i, name=f"record {i}")
-        tokenized.append(dataclasses.replace(shape, **judgements(Example("p", responses, comparisons=said))))
+        tokenized.append(
+            dataclasses.replace(shape, **build_annotation_fields(Example("p", responses, comparisons=said)))
+        )
     return tokenized
 
 
@@ -300,7 +302,7 @@ def test_golden_loss(case: dict[str, Any]) -> None:
         )  # SFT would leave out the undesirable ones
         said = zip(row["ranks"], row["scores"], labels, strict=True)
         example = Example("p", tuple(Response("r", rank=rank, score=score, label=label) for rank, score, label in said))
-        tokenized.append(dataclasses.replace(tiny.record(2, sizes, name=str(i)), **judgements(example)))
+        tokenized.append(dataclasses.replace(tiny.record(2, sizes, name=str(i)), **build_annotation_fields(example)))
         table.token_logprobs[str(i)] = [torch.tensor(tokens, dtype=torch.float64) for tokens in row["logps"]]
         table.reward[str(i)] = torch.tensor(row["rewards"], dtype=torch.float64)
         table.reference[str(i)] = torch.tensor(row["reference"], dtype=torch.float64)
@@ -324,7 +326,7 @@ def models(method: Method) -> tuple[LanguageModel | RewardModel, LanguageModel]:
     """A model for this row and a frozen copy of its policy, as training starts."""
     pair = [tiny.model(seed=3, scale=2.0) for _ in range(2)]
     for inner in pair:
-        inner.set_attn_implementation(NAME)
+        inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     torch.manual_seed(0)
     return (RewardModel(pair[0]) if method.loss.model == "reward" else LanguageModel(pair[0])), LanguageModel(
         pair[1]
@@ -367,7 +369,7 @@ def test_a_real_model_gets_one_gradient_however_it_accumulates(method: Method) -
                 method,
                 model,
                 reference,
-                collate(tokenized[at : at + size], Totals.of(tokenized), method.loss.reduction),
+                collate(tokenized[at : at + size], StepTotals.of(tokenized), method.loss.reduction),
             )[0].backward()
         found.append({name: p.grad.clone() for name, p in model.named_parameters() if p.grad is not None})
     assert len(found[0]) > 10
@@ -448,11 +450,11 @@ def test_a_preference_keeps_every_response() -> None:
 
 
 def test_a_slip_in_a_methods_name_is_answered_with_the_nearest() -> None:
-    assert find("dpo") is METHODS["dpo"]
+    assert find_method("dpo") is METHODS["dpo"]
     with pytest.raises(UserError, match=r"there is no method 'rewards'\. Did you mean reward"):
-        find("rewards")
+        find_method("rewards")
     with pytest.raises(UserError, match="The methods are sft, reward, reward_pointwise, "):
-        find("xyzzy")
+        find_method("xyzzy")
 
 
 @pytest.mark.parametrize(
@@ -479,9 +481,9 @@ def test_the_pairs_of_a_ranking_that_are_compared(pairs: str, kept: str) -> None
 def test_a_response_that_nothing_orders_is_in_no_chosen_pair() -> None:
     scores = np.array([np.nan, 2.0, 1.0])
     for pairs in ("adjacent", "best_vs_rest", "best_vs_worst"):
-        mask = chosen_pairs(scores, pairs)
+        mask = build_pair_mask(scores, pairs)
         assert mask[1, 2] and not mask[0].any() and not mask[:, 0].any()
-    assert chosen_pairs(scores, "all").all()
+    assert build_pair_mask(scores, "all").all()
 
 
 def test_a_record_whose_best_and_worst_were_never_compared_has_no_pair_of_them() -> None:

@@ -12,15 +12,15 @@ from typing import Any
 import pytest
 
 import preftune
+from examples import exponential
 from preftune import methods
 from preftune.cli.main import run as command
-from preftune.config.file import load
+from preftune.config.file import load_config
 from preftune.errors import UserError
 from preftune.methods import own_loss
-from preftune.runs.own_code import load as load_own
-from preftune.training.prepared import without_effect
+from preftune.runs.own_code import load_custom_object as load_own
+from preftune.training.prepared import describe_ignored_settings
 from tests import tiny
-from examples import exponential
 from tests.training import runs
 from tests.training.processes import run_world
 
@@ -100,7 +100,7 @@ def test_methods_of_installed_packages_have_their_name(
     (info / "entry_points.txt").write_text("[preftune.methods]\nboosted = method:METHOD\n")
     monkeypatch.syspath_prepend(str(place))
     monkeypatch.setattr(methods, "METHODS", dict(methods.METHODS))
-    assert methods.find("boosted").config.model_fields["use"].default == "boosted"
+    assert methods.find_method("boosted").config.model_fields["use"].default == "boosted"
     monkeypatch.setenv("COLUMNS", "300")
     assert command(["methods"]) == 0 and "boosted" in capsys.readouterr().out
 
@@ -117,7 +117,7 @@ def test_a_loss_that_does_not_fit_is_refused(place: Path, method: str, loss: str
     with (place / "my.py").open("a") as file:
         file.write("\ndef odd(x): return x\n")
     with pytest.raises(UserError, match=said):
-        own_loss.with_loss(methods.find(method), loss)
+        own_loss.with_custom_loss(methods.find_method(method), loss)
 
 
 def rows(place: Path, **columns: Any) -> None:
@@ -212,8 +212,8 @@ def test_settings_that_a_loss_of_one_s_own_leaves_without_effect_are_named(
     tmp_path: Path, method: str, given: dict[str, Any], loss: str, unread: list[str]
 ) -> None:
     (tmp_path / "own.py").write_text(loss)
-    row = methods.find(method)
-    with_own = own_loss.with_loss(row, f"{tmp_path}/own.py:own").loss
+    row = methods.find_method(method)
+    with_own = own_loss.with_custom_loss(row, f"{tmp_path}/own.py:own").loss
     assert re.findall(r"`method\.(\w+)`", with_own.advise([], row.options(**given)) or "") == unread
 
 
@@ -251,8 +251,10 @@ def test_a_run_names_settings_that_nothing_reads(place: Path, capsys: pytest.Cap
     ],
 )
 def test_settings_without_effect(method: str, words: list[str], named: list[str]) -> None:
-    config = load(methods.find(method).config, None, ["model=m", "data=d", "output=o", *words])
-    assert [re.findall("`(.*?)`", line)[0] for line in without_effect(methods.find(method), config)] == named
+    config = load_config(methods.find_method(method).config, None, ["model=m", "data=d", "output=o", *words])
+    assert [
+        re.findall("`(.*?)`", line)[0] for line in describe_ignored_settings(methods.find_method(method), config)
+    ] == named
 
 
 def test_the_name_of_a_paper_s_loss_is_answered_with_the_methods(
@@ -263,18 +265,18 @@ def test_the_name_of_a_paper_s_loss_is_answered_with_the_methods(
 
 
 def test_several_judges_are_a_list_with_weights(place: Path) -> None:
-    kind, words = methods.find("grpo").config, ["model=m", "data=d", "output=o"]
-    judge: Any = load(kind, None, [*words, "judge=[a.py:f,b.py:f,length]", "judge.weights=[1,2,0.5]"]).judge  # type: ignore[attr-defined]
+    kind, words = methods.find_method("grpo").config, ["model=m", "data=d", "output=o"]
+    judge: Any = load_config(kind, None, [*words, "judge=[a.py:f,b.py:f,length]", "judge.weights=[1,2,0.5]"]).judge  # type: ignore[attr-defined]
     assert {name: part.use for name, part in judge.parts.items()} == {
         "f1": "a.py:f",
         "f2": "b.py:f",
         "length": "length",
     }
     assert judge.weights == {"f1": 1, "f2": 2, "length": 0.5}
-    judge = load(kind, None, [*words, "judge=[{use: a.py:f, options: {most: 3}},length]"]).judge  # type: ignore[attr-defined]
+    judge = load_config(kind, None, [*words, "judge=[{use: a.py:f, options: {most: 3}},length]"]).judge  # type: ignore[attr-defined]
     assert judge.parts.keys() == {"f", "length"} and judge.parts["f"].options == {"most": 3}
     with pytest.raises(UserError, match="2 `weights` for 1 judges"):
-        load(kind, None, [*words, "judge=[length]", "judge.weights=[1,2]"])
+        load_config(kind, None, [*words, "judge=[length]", "judge.weights=[1,2]"])
 
 
 # ---- advantages, and how answers are sampled

@@ -14,14 +14,14 @@ from preftune.cli.main import run
 from preftune.data import formats
 from preftune.data.packing.batch import collate
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.steps import last_tokens, steps_of_spans
+from preftune.data.packing.steps import map_offsets_to_tokens, spans_to_step_labels
 from preftune.data.records import Example, Response, SpanLabel, StepLabel
-from preftune.evaluation.steps import step_figures
-from preftune.judges.classifier import Classifier
+from preftune.evaluation.steps import compute_step_metrics
+from preftune.judges.classifier import DecoderRewardJudge
 from preftune.losses.process import over_steps, step_loss
-from preftune.methods import find
-from preftune.methods.advantages import RolloutTensors, token_rewards, with_critic
-from preftune.methods.process import TARGET
+from preftune.methods import find_method
+from preftune.methods.advantages import RolloutTensors, compute_ppo_advantages, token_rewards
+from preftune.methods.process import TARGET_KEY
 from preftune.models.open import open_reward_model
 from preftune.models.policy import RewardModel
 from preftune.models.scoring import Scoring
@@ -37,7 +37,7 @@ def record(*steps: StepLabel) -> Example:
 
 
 def trees_of(example: Example, method: str = "reward_process", **settings: object) -> list:
-    row = find(method)
+    row = find_method(method)
     options = row.options(**settings)
     return (
         ChatTokenizer(tiny.tokenizer())
@@ -59,16 +59,18 @@ def test_the_loss_is_at_the_last_token_of_each_labelled_step() -> None:
     at = np.flatnonzero(tokenized_record.loss_mask[0])
     read = [tokenizer.decode(tokenized_record.responses[0][: place + 1]).strip() for place in at]
     assert read == ["2 + 3 = 5", "2 + 3 = 5\n5 * 2 = 11"]
-    assert tokenized_record.token_values[TARGET][0].tolist() == [1, 0]
+    assert tokenized_record.token_values[TARGET_KEY][0].tolist() == [1, 0]
     later = (*STEPS[:2], StepLabel("The answer is 11.", 1.0))
-    assert len(trees_of(record(*later))[0].token_values[TARGET][0]) == 2, "nothing is learned after the first mistake"
-    assert trees_of(record(*later), until_mistake=False)[0].token_values[TARGET][0].tolist() == [1, 0, 1]
-    assert trees_of(record(*later), spans=["wrong"])[0].token_values[TARGET][0].tolist() == [1, 0, 1], (
+    assert len(trees_of(record(*later))[0].token_values[TARGET_KEY][0]) == 2, (
+        "nothing is learned after the first mistake"
+    )
+    assert trees_of(record(*later), until_mistake=False)[0].token_values[TARGET_KEY][0].tolist() == [1, 0, 1]
+    assert trees_of(record(*later), spans=["wrong"])[0].token_values[TARGET_KEY][0].tolist() == [1, 0, 1], (
         "marked errors are independent"
     )
     neutral = record(StepLabel("Let me see.", 0.0), StepLabel("It is 4.", 0.25))
     for setting, targets in (("right", [1, 0.25]), ("wrong", [0]), ("ignore", [0.25])):
-        assert trees_of(neutral, neutral=setting)[0].token_values[TARGET][0].tolist() == targets
+        assert trees_of(neutral, neutral=setting)[0].token_values[TARGET_KEY][0].tolist() == targets
     assert trees_of(Example("p", (Response("x"),))) == []
 
 
@@ -83,7 +85,7 @@ def test_each_step_has_the_score_that_its_prefix_has_alone() -> None:
         ids = torch.tensor([[*tokenized_record.prompt, *tokenized_record.responses[0][: place + 1]]])
         state = model.hf.model(ids).last_hidden_state[0, -1]
         torch.testing.assert_close(model.head(state)[0], together[n], rtol=1e-4, atol=1e-5)
-    loss, metrics = step_loss(together, batch.token_values[TARGET], batch.token_weight)
+    loss, metrics = step_loss(together, batch.token_values[TARGET_KEY], batch.token_weight)
     right = together.sigmoid()
     torch.testing.assert_close(loss, -(right[0].log() + (1 - right[1]).log()) / 2)
     assert metrics["accuracy"][1] == 2 and metrics["mistakes_found"][1] == 1
@@ -110,7 +112,7 @@ def test_trained_saved_and_asked_for_steps(tmp_path: Path, solution: str) -> Non
         f"method.solution={solution}",
     ]
     assert run(["train", "reward_process", *words, "epochs=1", "prompts_per_step=8", "eval_fraction=0"]) == 0
-    judge = Classifier(str(tmp_path / "run" / "final"), compute=torch.float32, device=torch.device("cpu"))
+    judge = DecoderRewardJudge(str(tmp_path / "run" / "final"), compute=torch.float32, device=torch.device("cpu"))
     assert judge.per == "line"
     asked = [
         Example("Add 1 and 2.", (Response("1 + 2\n= 3"), Response("It is 3."))),
@@ -126,7 +128,7 @@ def test_trained_saved_and_asked_for_steps(tmp_path: Path, solution: str) -> Non
 def test_marked_errors_become_steps() -> None:
     text = "The sky is blue. It is green, too. Buy my book!"
     response = Response(text, spans=(SpanLabel(17, 33, "wrong", 1.0), SpanLabel(35, 47, "irrelevant", 1.0)))
-    labels = lambda *kinds: [step.label for step in steps_of_spans(response, kinds, "sentence").steps]
+    labels = lambda *kinds: [step.label for step in spans_to_step_labels(response, kinds, "sentence").steps]
     assert (
         labels("wrong") == [1, -1, 1]
         and labels("irrelevant") == [1, 1, -1]
@@ -137,8 +139,8 @@ def test_marked_errors_become_steps() -> None:
 def test_the_tokens_that_complete_a_text() -> None:
     pieces = [" a", "b", ".", "\n", "c"]
     decode = lambda ids: "".join(pieces[i] for i in ids)
-    assert last_tokens(range(5), decode, "ab.\nc", [1, 3, 4, 5]) == [0, 2, 2, 4]
-    assert last_tokens(range(2), decode, "ab.\nc", [3]) == [-1], "cut off"
+    assert map_offsets_to_tokens(range(5), decode, "ab.\nc", [1, 3, 4, 5]) == [0, 2, 2, 4]
+    assert map_offsets_to_tokens(range(2), decode, "ab.\nc", [3]) == [-1], "cut off"
 
 
 @pytest.mark.parametrize(
@@ -147,13 +149,13 @@ def test_the_tokens_that_complete_a_text() -> None:
 )
 def test_public_step_labels(shared_data: Path, name: str) -> None:
     """Every row is read, and every labelled step is found in its response."""
-    from preftune.data.packing.steps import step_ends
+    from preftune.data.packing.steps import find_step_ends
 
     read = formats.read(str(shared_data / "prm" / name))
     assert read.examples and not read.dropped
     for example in read.examples[:100]:
         for response in example.responses:
-            ends = step_ends(response)
+            ends = find_step_ends(response)
             assert ends == sorted(ends) and len(ends) == len(response.steps)
             assert (response.label is False) == any(step.label == -1 for step in response.steps)
 
@@ -177,9 +179,9 @@ def test_an_outcome_model_learns_the_outcome_at_every_token() -> None:
     example = Example("p", (Response("yes", label=True), Response("no no", label=False), Response("?")))
     (tokenized_record,) = trees_of(example, "reward_outcome")
     assert len(tokenized_record.responses) == 2 and [
-        set(values) for values in tokenized_record.token_values[TARGET]
+        set(values) for values in tokenized_record.token_values[TARGET_KEY]
     ] == [{1.0}, {0.0}]
-    assert len(tokenized_record.token_values[TARGET][1]) == len(tokenized_record.responses[1])
+    assert len(tokenized_record.token_values[TARGET_KEY][1]) == len(tokenized_record.responses[1])
 
 
 def test_figures_of_steps() -> None:
@@ -191,7 +193,7 @@ def test_figures_of_steps() -> None:
     ]
     figures = {
         one.key: one.estimate.value
-        for one in step_figures([np.array([2.0, -1.0]), np.array([1.0, -2.0])], tokenized, ["p", "q"])
+        for one in compute_step_metrics([np.array([2.0, -1.0]), np.array([1.0, -2.0])], tokenized, ["p", "q"])
     }
     assert figures == {
         "step_accuracy": 0.75,
@@ -248,8 +250,8 @@ def rollout(places: dict[int, float], score: float = 0.0) -> RolloutTensors:
 
 def test_rewards_of_spans_by_hand() -> None:
     """Fine-grained rewards (arXiv 2306.01693): one span over everything is one reward for everything; a span's reward counts for the tokens up to its end."""
-    settings = find("ppo").options.model_validate({"whiten": False, "lam": 1.0})
-    advantages = lambda one: with_critic(one, settings, 0.0)[0][0]
+    settings = find_method("ppo").options.model_validate({"whiten": False, "lam": 1.0})
+    advantages = lambda one: compute_ppo_advantages(one, settings, 0.0)[0][0]
     torch.testing.assert_close(advantages(rollout({5: 0.7})), advantages(rollout({}, score=0.7)))
     several = rollout({1: 0.3, 3: -0.5}, score=0.3)
     assert token_rewards(several, 0.0).sum().item() == pytest.approx(0.1)

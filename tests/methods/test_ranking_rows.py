@@ -15,16 +15,16 @@ from pydantic import ValidationError
 from torch import Tensor
 
 from preftune.data.packing.batch import collate
-from preftune.data.packing.reduction import Totals
-from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord, judgements
-from preftune.data.reasons import in_words
+from preftune.data.packing.reduction import StepTotals
+from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord, build_annotation_fields
+from preftune.data.reasons import describe_reason
 from preftune.data.records import Comparison, Example, Response
 from preftune.errors import UserError
 from preftune.methods import METHODS, Method, Options, Outputs
 from preftune.methods.responses import keep_ranked
-from preftune.models.attention import NAME
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
-from preftune.training.usable import require
+from preftune.training.usable import require_usable_record
 from tests import tiny
 from tests.methods.test_laws import Table, assert_same, forests, step
 
@@ -51,7 +51,9 @@ def judged(
 ) -> TokenizedRecord:
     """A record of which people said this."""
     shape = tiny.record(3, tuple(sizes) or tuple(range(1, len(responses) + 1)), name="record")
-    return dataclasses.replace(shape, **{"ratings": {}, **judgements(Example("p", responses, comparisons=comparisons))})
+    return dataclasses.replace(
+        shape, **{"ratings": {}, **build_annotation_fields(Example("p", responses, comparisons=comparisons))}
+    )
 
 
 def kept(method: Method, record: TokenizedRecord, options: Options | None = None) -> TokenizedRecord:
@@ -110,7 +112,7 @@ def test_scores_that_single_precision_cannot_tell_apart_are_still_a_ranking() ->
 def test_a_record_without_a_ranking_is_refused_by_that_name(method: Method, record: TokenizedRecord) -> None:
     assert method.loss.select_responses(
         record, method.options()
-    ) == "no_ranking" and "ranks, scores or comparisons" in in_words("no_ranking")
+    ) == "no_ranking" and "ranks, scores or comparisons" in describe_reason("no_ranking")
 
 
 def test_score_gaps_take_numeric_scores_as_they_are_and_as_the_order() -> None:
@@ -143,11 +145,11 @@ def test_score_gaps_need_scores_that_differ(record: TokenizedRecord) -> None:
 
 def test_missing_scores_are_said_before_a_model_is_loaded() -> None:
     ranks = Example("p", (Response("a", rank=1), Response("b", rank=2)), where="pairs.jsonl:1")
-    require(PRO, PRO.options(), [ranks], "pairs.jsonl")
+    require_usable_record(PRO, PRO.options(), [ranks], "pairs.jsonl")
     with pytest.raises(
         UserError, match=r"^pairs.jsonl:1: .* no numeric scores .* set `method.temperatures` to none"
     ) as told:
-        require(PRO, GAPS, [ranks], "pairs.jsonl")
+        require_usable_record(PRO, GAPS, [ranks], "pairs.jsonl")
     assert "\n" not in str(told.value)
 
 
@@ -287,7 +289,7 @@ def test_the_first_loss_of_listwise_dpo_counts_who_competes() -> None:
 def test_neither_padding_nor_batch_mates_change_a_record_s_loss(method: Method) -> None:
     """A length that counts padding changes with the longest of the batch: alone, beside a long mate, packed and as padded rows."""
     inner = tiny.model(seed=5, scale=2.0)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     tokenized = [
         kept(method, tiny.record(p, sizes, seed=i))
         for i, (p, sizes) in enumerate([(4, (3, 5, 2)), (9, (31, 2, 17, 24)), (2, (1, 8))])
@@ -298,7 +300,7 @@ def test_neither_padding_nor_batch_mates_change_a_record_s_loss(method: Method) 
             model = LanguageModel(inner, packed=packed)
             for count in (1, 2, 3):
                 for mates in itertools.permutations(tokenized[1:], count - 1):
-                    batch = collate([tokenized[0], *mates], Totals.of(tokenized[:1]), method.loss.reduction)
+                    batch = collate([tokenized[0], *mates], StepTotals.of(tokenized[:1]), method.loss.reduction)
                     alone = dataclasses.replace(batch, prompt_weight=torch.tensor([1.0] + [0.0] * (count - 1)))
                     losses.append(method.loss(Outputs(token_logprobs=model(alone)), alone, method.options())[0].item())
     assert len(losses) == 10 and losses == pytest.approx([losses[0]] * 10, rel=1e-5)

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from preftune.data.packing.batch import Batch, collate
-from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord, judgements
+from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord, build_annotation_fields
 from preftune.data.records import Comparison, Example, Response
 from preftune.errors import UserError
 from preftune.methods import METHODS, Method, Outputs
 from preftune.methods.responses import PairOptions
-from preftune.methods.unpaired import labels_of
+from preftune.methods.unpaired import derive_kto_labels
 from preftune.models.policy import RewardModel
 from tests import tiny
 from tests.methods.test_laws import Table, assert_same, only_one_best, options_of, step
@@ -66,7 +66,7 @@ def judged(draw) -> list[TokenizedRecord]:
         scores = scores if n > 2 or scores[0] else [{"honest": 5.0}, scores[1]]
         example = Example("p", tuple(Response("r", score=s or None) for s in scores), comparisons=said)
         shape = tiny.record(draw(st.integers(1, 4)), tuple(sizes), seed=i, name=f"record {i}")
-        tokenized.append(dataclasses.replace(shape, **judgements(example)))
+        tokenized.append(dataclasses.replace(shape, **build_annotation_fields(example)))
     return tokenized
 
 
@@ -115,7 +115,9 @@ def rated(rows: list[list[dict[str, float] | float | None]], sizes: tuple[int, .
     for i, row in enumerate(rows):
         shape = tiny.record(3, sizes or (2,) * len(row), seed=i, name=str(i))
         tokenized.append(
-            dataclasses.replace(shape, **judgements(Example("p", tuple(Response("r", score=s) for s in row))))
+            dataclasses.replace(
+                shape, **build_annotation_fields(Example("p", tuple(Response("r", score=s) for s in row)))
+            )
         )
     return tokenized
 
@@ -238,7 +240,7 @@ def test_the_margin_is_the_strength_of_the_comparison_times_the_scale() -> None:
         (Response("a"), Response("b"), Response("c")),
         comparisons=(Comparison(1, 0, 1.0, 3.0), Comparison(1, 2, 1.0)),
     )
-    record = dataclasses.replace(tiny.record(3, (2, 2, 2)), **judgements(said))
+    record = dataclasses.replace(tiny.record(3, (2, 2, 2)), **build_annotation_fields(said))
     values = torch.tensor([[0.5, 1.0, 0.0]], dtype=torch.float64)
     lose = lambda d: math.log1p(math.exp(-d))
     for options, margin in (({}, 0.0), ({"margin": "given"}, 3.0), ({"margin": "given", "margin_scale": 0.5}, 1.5)):
@@ -261,7 +263,7 @@ def test_a_formula_of_one_s_own_keeps_all_other_settings(options: dict[str, Any]
     """The method's own formula, given as the user's, is the method."""
     responses = tuple(Response(text, score={"helpful": n, "honest": -n}) for n, text in enumerate("abc"))
     said = Example("p", responses, comparisons=(Comparison(1, 0, 0.8, 3.0), Comparison(1, 2, 1.0)))
-    record = dataclasses.replace(tiny.record(3, (2, 2, 2)), **judgements(said))
+    record = dataclasses.replace(tiny.record(3, (2, 2, 2)), **build_annotation_fields(said))
     settings = PAIRWISE.options(**options)
     out = Outputs(
         rewards=torch.tensor([[0.5, 1.0, 0.0]]).unsqueeze(2).repeat(1, 1, len(settings.attributes) or 1), progress=1.0
@@ -425,7 +427,8 @@ def voted(*outcomes: float, name: str = "") -> TokenizedRecord:
     """A pair of responses with these votes."""
     said = tuple(Comparison(0, 1, outcome, annotator=str(n)) for n, outcome in enumerate(outcomes))
     return dataclasses.replace(
-        tiny.record(3, (2, 2), name=name), **judgements(Example("p", (Response("a"), Response("b")), comparisons=said))
+        tiny.record(3, (2, 2), name=name),
+        **build_annotation_fields(Example("p", (Response("a"), Response("b")), comparisons=said)),
     )
 
 
@@ -459,4 +462,6 @@ def test_a_split_vote_is_half_a_preference_for_each_and_a_tie_is_none(method: Me
 @pytest.mark.parametrize("name", ["reward_listwise", "rrhf", "pro", "knowpat", "dpo_listwise"])
 def test_a_split_vote_ranks_nothing(name: str) -> None:
     assert METHODS[name].loss.select_responses(voted(1.0, 0.0), METHODS[name].options()) == "no_ranking"
-    assert labels_of(voted(1.0, 0.0), METHODS["kto"].options()).tolist() == pytest.approx([NAN, NAN], nan_ok=True)
+    assert derive_kto_labels(voted(1.0, 0.0), METHODS["kto"].options()).tolist() == pytest.approx(
+        [NAN, NAN], nan_ok=True
+    )

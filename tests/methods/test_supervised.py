@@ -8,14 +8,14 @@ import numpy as np
 import pytest
 
 from preftune.data.packing.batch import collate
-from preftune.data.packing.reduction import Totals
+from preftune.data.packing.reduction import StepTotals
 from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord
-from preftune.data.reasons import in_words
+from preftune.data.reasons import describe_reason
 from preftune.errors import UserError
-from preftune.methods import find
+from preftune.methods import find_method
 from tests import tiny
 
-METHOD = find("sft")
+METHOD = find_method("sft")
 
 
 def rated(*scores: float, name: str = "ratings.jsonl:7") -> TokenizedRecord:
@@ -50,9 +50,9 @@ def labelled(labels: list[float], *scores: float) -> TokenizedRecord:
 def test_responses_labelled_undesirable_are_never_taught(responses: str) -> None:
     """The best of the others is; a record without any other is dropped by name."""
     nan, options = float("nan"), METHOD.options(responses=responses)
-    assert METHOD.loss.select_responses(labelled([0], 1.0), options) == "undesirable" and "`label: false`" in in_words(
-        "undesirable"
-    )
+    assert METHOD.loss.select_responses(
+        labelled([0], 1.0), options
+    ) == "undesirable" and "`label: false`" in describe_reason("undesirable")
     assert METHOD.loss.select_responses(labelled([0, 0], nan, nan), options) == "undesirable"
     record = METHOD.loss.select_responses(labelled([0, 1, nan], 3.0, 1.0, 2.0), options)
     assert isinstance(record, TokenizedRecord) and [len(r) for r in record.responses] == (
@@ -71,7 +71,7 @@ def test_a_weight_counts_tokens_as_if_the_response_stood_there_as_often() -> Non
     twice = kept(1.0, 2.0, responses="all", weights="score")
     written = twice.keep([0, 1, 1])
     written = dataclasses.replace(written, weights=None)
-    assert Totals.of([twice]).tokens == Totals.of([written]).tokens == 2 + 2 * 3
+    assert StepTotals.of([twice]).tokens == StepTotals.of([written]).tokens == 2 + 2 * 3
     by_hand = [1 / 8] * 2 + [2 / 8] * 3
     assert collate([twice], reduction=METHOD.loss.reduction).token_weight.tolist() == by_hand
 

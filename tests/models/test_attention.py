@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 import torch
 
-from preftune.data.packing.batch import Layout, collate
+from preftune.data.packing.batch import PackedLayout, collate
 from preftune.models import attention
-from preftune.models.attention import NAME, PackedPlan, packed_attention
-from preftune.models.layout import LONG, choose_layout, layout_gap, probe_trees
+from preftune.models.attention import PACKED_ATTENTION_NAME, PackedPlan, packed_attention
+from preftune.models.layout import LONG_PROBE_SHAPES, choose_layout, make_probe_records, measure_packed_state_error
 from preftune.models.policy import LanguageModel
 from tests import tiny
 from tests.second_device import second_device
@@ -38,7 +38,7 @@ def plain_logps(model, tokenized):
 
 def tree_model(kind, **changes):
     inner = tiny.model(kind, **changes)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     return LanguageModel(inner)
 
 
@@ -49,7 +49,9 @@ def gradients(model):
 def test_what_prompts_begin_with_is_in_the_row_once():
     assert collate(RECORDS).layout.shared == 0 and collate(ALIKE).layout.shared == 10
     assert collate(ALIKE).tokens == sum(t.tokens for t in ALIKE) - 20
-    assert collate(probe_trees(1000)).layout.shared == 10, "a model proves itself on such a row before it is read so"
+    assert collate(make_probe_records(1000)).layout.shared == 10, (
+        "a model proves itself on such a row before it is read so"
+    )
 
 
 @pytest.mark.parametrize("tokenized", RECORDS_BY_NAME)
@@ -107,9 +109,9 @@ def test_the_gradients_of_flex_attention_are_those_of_plain_attention(window, so
     from torch.nn.attention import flex_attention as flex
 
     monkeypatch.setattr(flex, "_validate_device", lambda *a: None)  # it refuses a backward pass on a CPU
-    monkeypatch.setattr(flex, "flex_attention", attention.fused_attention("aot_eager"))
+    monkeypatch.setattr(flex, "flex_attention", attention.compile_flex_attention("aot_eager"))
     for tokenized in (((20, (30, 25)), (12, (9, 40))), ((150, (33, 25)), (110, (9, 44)))):
-        layout = Layout(tokenized)
+        layout = PackedLayout(tokenized)
         torch.manual_seed(0)
         ours = [torch.randn(heads, sum(layout.lengths), 32, requires_grad=True) for heads in (4, 2, 2)]
         ours += [torch.linspace(-2, 3, 4).requires_grad_()] if sinks else []
@@ -136,7 +138,7 @@ def test_fused_attention_computes_in_the_type_of_the_values(monkeypatch):
         return whole(q, k, v, *more)
 
     monkeypatch.setattr(flex, "flex_attention", noting)
-    layout = Layout(((20, (30, 25)),))
+    layout = PackedLayout(((20, (30, 25)),))
     q, k, v = (torch.randn(2, 75, 16, dtype=dtype) for dtype in (torch.float32, torch.float32, torch.bfloat16))
     assert attention._flex_attention(q, k, v, PackedPlan(layout), None, 0.25, None).dtype == torch.bfloat16
     assert passed == [{torch.bfloat16}]
@@ -144,16 +146,19 @@ def test_fused_attention_computes_in_the_type_of_the_values(monkeypatch):
 
 def test_wide_heads_get_smaller_blocks_on_cards_with_little_shared_memory():
     ampere, hopper = 99 * 1024, 227 * 1024
-    options = attention.kernel_options(256, ampere)
+    options = attention.choose_flex_kernel_options(256, ampere)
     assert options is not None and {name[:4] for name in options} == {"fwd_", "bwd_"}
-    assert attention.kernel_options(128, ampere) == {"fwd_num_stages": 2}, (
+    assert attention.choose_flex_kernel_options(128, ampere) == {"fwd_num_stages": 2}, (
         "three stages need all that there is, to the byte"
     )
-    assert attention.kernel_options(64, ampere) is None and attention.kernel_options(256, hopper) is None
+    assert (
+        attention.choose_flex_kernel_options(64, ampere) is None
+        and attention.choose_flex_kernel_options(256, hopper) is None
+    )
 
 
 def test_the_row_that_proves_a_gpu_is_long_enough_for_the_kernels_that_train():
-    assert collate(probe_trees(1000, LONG)).predicting.tokens > 2 * attention.BLOCK
+    assert collate(make_probe_records(1000, LONG_PROBE_SHAPES)).predicting.tokens > 2 * attention.BLOCK
     with second_device() as device:
         model = tree_model("llama").to(device)
         assert choose_layout(model, backward=True) is None and model.backbone.packed
@@ -176,7 +181,7 @@ def test_block_masks_from_lengths_are_those_of_the_whole_mask(window):
     rng = np.random.default_rng(0)
     sizes = lambda most, count: tuple(int(n) for n in rng.integers(1, most, count))
     for shared in (0, 8, 300):
-        layout = Layout(tuple((shared + prompt, sizes(400, 3)) for prompt in sizes(600, 3)), shared)
+        layout = PackedLayout(tuple((shared + prompt, sizes(400, 3)) for prompt in sizes(600, 3)), shared)
         ours = PackedPlan(layout).block_mask(window, torch.device("cpu"))
         tokens = shared + sum(layout.own)
         theirs = create_block_mask(ours.mask_mod, None, None, tokens, tokens, device="cpu")
@@ -208,7 +213,7 @@ def test_a_sliding_window_is_kept_where_the_architecture_tells_it_to_the_mask_al
     tokenized = [tiny.record(50, (5, 30), seed=1), tiny.record(4, (60,), seed=2)]
     inner = tiny.model(kind, sliding_window=40, use_sliding_window=True, max_window_layers=2, **MOE)
     theirs = plain_logps(inner, tokenized)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     model = LanguageModel(inner)
     choose_layout(model)
     torch.testing.assert_close(model(collate(tokenized)), theirs, atol=1e-4, rtol=1e-4)
@@ -246,7 +251,7 @@ def test_a_layout_that_gives_other_numbers_is_not_used(monkeypatch):
     model = tree_model("llama")
     assert choose_layout(model) is None and model.backbone.packed
     monkeypatch.setattr(attention, "attention", lambda q, *_: q)
-    assert layout_gap(model, probe_trees(300)) > 1e-3
+    assert measure_packed_state_error(model, make_probe_records(300)) > 1e-3
     assert "differ" in choose_layout(model) and not model.backbone.packed
 
 

@@ -17,7 +17,7 @@ import preftune
 from preftune.data.packing.batch import collate
 from preftune.errors import UserError
 from preftune.experiments.export.architectures import ARCHITECTURES
-from preftune.models.load import without_dropout
+from preftune.models.load import disable_dropout
 from preftune.training import records
 from tests import tiny
 from tests.models.families import small
@@ -61,7 +61,7 @@ def save(kind: str, folder: Path) -> Path:
     else:
         options = {**small(kind), **options}
     config = AutoConfig.for_model(kind, **options)
-    without_dropout(config)
+    disable_dropout(config)
     model = AutoModelForCausalLM.from_config(config).float()
     with torch.no_grad():
         for name, parameter in model.named_parameters():

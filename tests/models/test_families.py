@@ -12,13 +12,13 @@ from transformers import AutoConfig, AutoModelForCausalLM, GenerationConfig
 from preftune.data.packing.batch import collate
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.errors import UserError
-from preftune.models.attention import NAME
-from preftune.models.load import without_dropout
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.load import disable_dropout
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams
 from tests import tiny
 from tests.models.families import FAMILIES, small
 from tests.models.test_attention import plain_logps
@@ -31,7 +31,7 @@ def save(kind: str, folder: Path) -> Any:
     """The plain transformers model, saved with a tokenizer."""
     torch.manual_seed(0)
     config = AutoConfig.for_model(kind, **small(kind))
-    without_dropout(config)
+    disable_dropout(config)
     model = AutoModelForCausalLM.from_config(config).float().eval()
     with torch.no_grad():
         for name, parameter in model.named_parameters():
@@ -79,7 +79,7 @@ def test_log_probabilities_sampling_training_and_reward_model(kind: str, tmp_pat
     assert len(gradients) > 3 and all(torch.isfinite(g).all() for g in gradients)
 
     prompts = [record.prompt.tolist() for record in RECORDS]
-    for sample in Engine(policy, frozenset({2})).generate(prompts, 1, Sampling(8, temperature=0)):
+    for sample in LocalEngine(policy, frozenset({2})).generate(prompts, 1, SamplingParams(8, temperature=0)):
         assert list(sample.ids) == generate(plain, prompts[sample.prompt], 8)
 
     reward = open_reward_model(str(tmp_path / "start"), new_head="random")
@@ -121,14 +121,14 @@ ROPES = {"longrope": LONGROPE, "dynamic": DYNAMIC}
 SHORT, LONG, LONGER = tiny.record(6, (6,), seed=1), tiny.record(12, (18,), seed=2), tiny.record(9, (31,), seed=3)
 
 
-def model(rope: str, attention: str = NAME) -> LanguageModel:
+def model(rope: str, attention: str = PACKED_ATTENTION_NAME) -> LanguageModel:
     inner = tiny.model(**ROPES[rope])
     inner.set_attn_implementation(attention)
     return LanguageModel(inner)
 
 
 @torch.no_grad()
-@pytest.mark.parametrize("attention", [NAME, "sdpa"])
+@pytest.mark.parametrize("attention", [PACKED_ATTENTION_NAME, "sdpa"])
 @pytest.mark.parametrize("rope", ROPES)
 def test_a_record_has_the_numbers_that_transformers_gives_it_alone(rope: str, attention: str) -> None:
     ours = model(rope, attention)
@@ -147,10 +147,10 @@ def test_records_that_begin_alike_do_not_share_what_depends_on_their_length() ->
     torch.testing.assert_close(model("longrope")(batch), expected, atol=1e-5, rtol=1e-5)
 
 
-@pytest.mark.parametrize("attention", [NAME, "sdpa"])
+@pytest.mark.parametrize("attention", [PACKED_ATTENTION_NAME, "sdpa"])
 def test_a_response_is_the_same_whatever_else_is_sampled(attention: str) -> None:
-    engine = Engine(model("longrope", attention), frozenset())
-    sampling = Sampling(max_new_tokens=8)
+    engine = LocalEngine(model("longrope", attention), frozenset())
+    sampling = SamplingParams(max_new_tokens=8)
     prompts = [SHORT.prompt.tolist(), LONG.prompt.tolist(), LONGER.prompt.tolist(), [*LONG.prompt, *LONG.responses[0]]]
     drawn = lambda some: {(tuple(some[one.prompt]), one.number): one for one in engine.generate(some, 2, sampling)}
     together = drawn(prompts)

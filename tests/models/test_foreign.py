@@ -70,7 +70,7 @@ def logits(model: Any) -> torch.Tensor:
 
 def loaded(folder: Path | str) -> Any:
     """Our model, read by its architecture's own attention."""
-    model = load.load_causal_lm(load.locate(str(folder)))
+    model = load.load_causal_lm(load.locate_model(str(folder)))
     model.set_attn_implementation("sdpa")
     return model
 
@@ -157,21 +157,23 @@ def test_an_adapter_as_reference_is_not_its_base(base: Path, tmp_path: Path) -> 
 
 def test_the_tokenizer_is_the_adapters_own_else_its_bases(base: Path, tmp_path: Path) -> None:
     folder = adapter(base, tmp_path / "adapter")
-    assert load.load_tokenizer(load.locate(str(folder))).tokenizer.chat_template == tiny.TEMPLATE
+    assert load.load_tokenizer(load.locate_model(str(folder))).tokenizer.chat_template == tiny.TEMPLATE
     tiny.tokenizer(template="{{ bos_token }}" + tiny.TEMPLATE).save_pretrained(folder)
-    assert load.load_tokenizer(load.locate(str(folder))).tokenizer.chat_template == "{{ bos_token }}" + tiny.TEMPLATE
+    assert (
+        load.load_tokenizer(load.locate_model(str(folder))).tokenizer.chat_template == "{{ bos_token }}" + tiny.TEMPLATE
+    )
 
 
 def test_the_fingerprint_covers_adapter_and_base(base: Path, tmp_path: Path) -> None:
     own = shutil.copytree(base, tmp_path / "base")
     folder = rewrite(adapter(base, tmp_path / "adapter"), base_model_name_or_path=str(own))
-    found = [load.fingerprint(load.locate(str(folder)))]
+    found = [load.hash_model_files(load.locate_model(str(folder)))]
     for file in (own / "model.safetensors", folder / "adapter_model.safetensors"):
         tensors = load_file(file)
         next(iter(tensors.values())).view(-1)[0] += 1
         save_file(tensors, file, metadata={"format": "pt"})
-        found.append(load.fingerprint(load.locate(str(folder))))
-    assert len({*found, load.fingerprint(load.locate(str(own)))}) == 4
+        found.append(load.hash_model_files(load.locate_model(str(folder))))
+    assert len({*found, load.hash_model_files(load.locate_model(str(own)))}) == 4
 
 
 def test_a_relative_base_is_found_beside_the_adapter_and_from_here(
@@ -182,7 +184,7 @@ def test_a_relative_base_is_found_beside_the_adapter_and_from_here(
     rewrite(folder, base_model_name_or_path="../start")
     same(logits(loaded(folder)), logits(PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), folder)))
     monkeypatch.chdir(tmp_path)
-    assert load.locate(str(rewrite(folder, base_model_name_or_path="run/start"))).base == load.ModelSource(
+    assert load.locate_model(str(rewrite(folder, base_model_name_or_path="run/start"))).base == load.ModelSource(
         "run/start", "run/start"
     )
 
@@ -202,7 +204,7 @@ def test_a_relative_base_is_found_beside_the_adapter_and_from_here(
 def test_a_base_that_is_not_there_is_said_in_one_line(name: str | None, what: str, base: Path, tmp_path: Path) -> None:
     folder = rewrite(adapter(base, tmp_path / "adapter"), base_model_name_or_path=name)
     with pytest.raises(UserError) as caught:
-        load.locate(str(folder))
+        load.locate_model(str(folder))
     assert what in str(caught.value) and str(folder) in str(caught.value) and "\n" not in str(caught.value)
 
 
@@ -211,10 +213,10 @@ def test_a_pickle_and_an_adapter_that_does_not_fit_are_refused(base: Path, tmp_p
     tensors = load_file(folder / "adapter_model.safetensors")
     (folder / "adapter_model.safetensors").unlink()
     with pytest.raises(UserError, match=r"has no adapter_model\.safetensors"):
-        load.locate(str(folder))
+        load.locate_model(str(folder))
     torch.save(tensors, folder / "adapter_model.bin")
     with pytest.raises(UserError, match=r"a pickle \(adapter_model\.bin\).*save_pretrained"):
-        load.locate(str(folder))
+        load.locate_model(str(folder))
     renamed = {name.replace("q_proj", "k_proj"): tensor for name, tensor in tensors.items()}
     for odd in (renamed, dict(list(tensors.items())[1:]), {**tensors, "more": torch.zeros(2)}):
         save_file(odd, folder / "adapter_model.safetensors", metadata={"format": "pt"})
@@ -240,7 +242,7 @@ def test_an_adapter_that_is_no_change_of_weights_is_refused(base: Path, tmp_path
 def ours_scores(model: Any, tokenized: list[Any]) -> torch.Tensor:
     with torch.no_grad():
         batch = collate(tokenized)
-        return RewardModel(model, head=load.score_head(model)[1])(batch)[batch.present]
+        return RewardModel(model, head=load.find_score_head(model)[1])(batch)[batch.present]
 
 
 def theirs_scores(model: Any, tokenized: list[Any]) -> torch.Tensor:
@@ -252,7 +254,7 @@ def theirs_scores(model: Any, tokenized: list[Any]) -> torch.Tensor:
 
 def test_a_reward_models_adapter_brings_its_head(base: Path, tmp_path: Path) -> None:
     folder = adapter(base, tmp_path / "adapter", classifier=True, modules_to_save=["score"])
-    model = load.load_classifier(load.locate(str(folder)))
+    model = load.load_classifier(load.locate_model(str(folder)))
     start = AutoModelForSequenceClassification.from_pretrained(base, num_labels=1)
     theirs = PeftModel.from_pretrained(start, folder).eval()
     same(ours_scores(model, ended(RECORDS)), theirs_scores(theirs, ended(RECORDS)))
@@ -260,11 +262,11 @@ def test_a_reward_models_adapter_brings_its_head(base: Path, tmp_path: Path) -> 
         loaded(folder)
     two = adapter(base, tmp_path / "two", classifier=True, labels=2, modules_to_save=["score"])
     with pytest.raises(UserError, match="has 2 labels"):
-        load.load_classifier(load.locate(str(two)))
+        load.load_classifier(load.locate_model(str(two)))
     tensors = {n: t for n, t in load_file(folder / "adapter_model.safetensors").items() if "score" not in n}
     save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
     with pytest.raises(UserError, match="has no score head, and neither has its base"):
-        load.load_classifier(load.locate(str(folder)))
+        load.load_classifier(load.locate_model(str(folder)))
 
 
 @pytest.mark.parametrize("start", ["language model", "classifier"])
@@ -278,8 +280,8 @@ def test_our_own_reward_adapter_brings_its_head(start: str, base: Path, tmp_path
         tiny.tokenizer().save_pretrained(model)
     run = tmp_path / "run"
     assert runs.train(runs.command("reward", model, run, "lora.rank=4", "lora.alpha=8", "max_steps=4")) == 0
-    whole = load.load_classifier(load.locate(str(run / "final")))
-    again = load.load_classifier(load.locate(str(run / "final" / "adapter")))
+    whole = load.load_classifier(load.locate_model(str(run / "final")))
+    again = load.load_classifier(load.locate_model(str(run / "final" / "adapter")))
     same(ours_scores(again, ended(RECORDS)), ours_scores(whole, ended(RECORDS)))
     torch.manual_seed(99)
     start_model = AutoModelForSequenceClassification.from_pretrained(model, num_labels=1)
@@ -326,14 +328,14 @@ def test_a_reward_model_of_trl_scores_as_in_trl_and_trains_on(which: int, trl_re
     """Its tokenizer pads with the token that ends a turn, and every response ends with it."""
     folder = trl_reward[which]
     expected = torch.load(folder / "scores.pt", weights_only=True)
-    model = load.load_classifier(load.locate(str(folder)))
+    model = load.load_classifier(load.locate_model(str(folder)))
     same(ours_scores(model, ended(RECORDS)), expected)
     assert expected.std() > 1e-3
     words = runs.command(
         "reward", folder, tmp_path / "run", "max_steps=2", "eval_every=null", "eval_fraction=0", "lr=1e-6"
     )
     assert runs.train(words) == 0
-    final = load.load_classifier(load.locate(str(tmp_path / "run" / "final")))
+    final = load.load_classifier(load.locate_model(str(tmp_path / "run" / "final")))
     torch.testing.assert_close(ours_scores(final, ended(RECORDS)), expected, atol=1e-2, rtol=1e-2)
 
 
@@ -343,7 +345,7 @@ def test_a_classifier_whose_pad_ends_turns_scores_at_the_last_token(base: Path, 
     classifier.config.pad_token_id = 2
     shaken(classifier).save_pretrained(tmp_path / "rm")
     tiny.tokenizer().save_pretrained(tmp_path / "rm")
-    model = load.load_classifier(load.locate(str(tmp_path / "rm")))
+    model = load.load_classifier(load.locate_model(str(tmp_path / "rm")))
     found = ours_scores(model, ended(RECORDS))
     same(found, theirs_scores(classifier.eval(), ended(RECORDS)))
     misread = classifier.config
@@ -358,19 +360,19 @@ def test_a_head_under_another_name_is_said_in_one_line(name: str, base: Path, tm
     tensors = load_file(folder / "model.safetensors")
     save_file({**tensors, name: torch.randn(1, 32)}, folder / "model.safetensors", metadata={"format": "pt"})
     with pytest.raises(UserError) as caught:
-        load.is_reward_model(load.locate(str(folder)))
+        load.is_reward_model(load.locate_model(str(folder)))
     assert f"does not know its head {name} [1, 32]" in str(caught.value) and "score.weight" in str(caught.value)
     config = json.loads((folder / "config.json").read_text())
     config.update(architectures=["LlamaForSequenceClassification"], id2label={"0": "reward"}, label2id={"reward": 0})
     (folder / "config.json").write_text(json.dumps(config))
     if name == "score.weight":  # what the advice says
-        assert load.load_classifier(load.locate(str(folder))) is not None
+        assert load.load_classifier(load.locate_model(str(folder))) is not None
         return
     with pytest.raises(
         UserError,
         match=r"the files have no score\.weight of a LlamaForSequenceClassification, but .*" + name.split(".")[0],
     ):
-        load.load_classifier(load.locate(str(folder)))
+        load.load_classifier(load.locate_model(str(folder)))
 
 
 def test_tensors_that_the_files_lack_never_start_at_random(base: Path, tmp_path: Path) -> None:
@@ -385,7 +387,7 @@ def test_tensors_that_the_files_lack_never_start_at_random(base: Path, tmp_path:
 def test_a_policy_reads_the_same_numbers_through_a_folded_adapter(base: Path, tmp_path: Path) -> None:
     """In a packed row, as training reads it."""
     folder = adapter(base, tmp_path / "adapter")
-    ours = LanguageModel(load.load_causal_lm(load.locate(str(folder))))
+    ours = LanguageModel(load.load_causal_lm(load.locate_model(str(folder))))
     theirs = PeftModel.from_pretrained(AutoModelForCausalLM.from_pretrained(base), folder).eval()
     expected = []
     for record in RECORDS:

@@ -15,7 +15,7 @@ from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
 from preftune.models import load
 from preftune.models.open import open_policy
-from preftune.models.policy import LanguageModel, freeze
+from preftune.models.policy import LanguageModel, freeze_model
 from tests import tiny
 
 RECORDS = [tiny.record(9, (5, 8), seed=1), tiny.record(4, (7,), seed=2)]
@@ -25,9 +25,9 @@ RECORDS = [tiny.record(9, (5, 8), seed=1), tiny.record(4, (7,), seed=2)]
 def test_frozen_weights_give_the_same_bits_in_half_the_memory(kind: str, tmp_path: Path) -> None:
     folder = tiny.save(tmp_path / kind, kind)
     model, frozen = (
-        LanguageModel(load.load_causal_lm(load.locate(str(folder))), compute=torch.bfloat16) for _ in range(2)
+        LanguageModel(load.load_causal_lm(load.locate_model(str(folder))), compute=torch.bfloat16) for _ in range(2)
     )
-    freeze(frozen.hf, torch.bfloat16)
+    freeze_model(frozen.hf, torch.bfloat16)
     with torch.no_grad():
         assert torch.equal(frozen(collate(RECORDS)), model.eval()(collate(RECORDS)))
     assert not any(p.requires_grad for p in frozen.parameters())
@@ -44,8 +44,8 @@ def test_weights_that_stay_frozen_are_read_in_the_type_of_their_file(
     """An 8B model then needs 16 GB to begin with LoRA, not 32; every number is that of a model read in fp32."""
     folder = tiny.save(tmp_path / kind, kind)
     AutoModelForCausalLM.from_pretrained(folder, dtype=torch.bfloat16).save_pretrained(folder)
-    exact = LanguageModel(load.load_causal_lm(load.locate(str(folder))), compute=torch.bfloat16)
-    freeze(exact.hf, torch.bfloat16)
+    exact = LanguageModel(load.load_causal_lm(load.locate_model(str(folder))), compute=torch.bfloat16)
+    freeze_model(exact.hf, torch.bfloat16)
     asked, read = [], load._load
     monkeypatch.setattr(load, "_load", lambda *words: (asked.append(words[4]), read(*words))[1])
     frozen = open_policy(str(folder), compute=torch.bfloat16, frozen=True)
@@ -59,9 +59,9 @@ def test_weights_that_stay_frozen_are_read_in_the_type_of_their_file(
 def test_frozen_weights_do_not_keep_the_file_in_memory(tmp_path: Path) -> None:
     folder = tiny.save(tmp_path / "model")
     mapped = lambda: str(folder) in Path("/proc/self/maps").read_text()
-    model = LanguageModel(load.load_causal_lm(load.locate(str(folder))), compute=torch.bfloat16)
+    model = LanguageModel(load.load_causal_lm(load.locate_model(str(folder))), compute=torch.bfloat16)
     assert mapped()
-    freeze(model.hf, torch.bfloat16)
+    freeze_model(model.hf, torch.bfloat16)
     gc.collect()
     assert not mapped()
 
@@ -69,7 +69,7 @@ def test_frozen_weights_do_not_keep_the_file_in_memory(tmp_path: Path) -> None:
 def test_frozen_in_fp32_only_training_is_off() -> None:
     model = tiny.model("llama")
     before = {name: p.data_ptr() for name, p in model.named_parameters()}
-    freeze(model, torch.float32)
+    freeze_model(model, torch.float32)
     assert {name: p.data_ptr() for name, p in model.named_parameters()} == before and not any(
         p.requires_grad for p in model.parameters()
     )
@@ -85,7 +85,7 @@ def test_unrounded_a_model_with_an_adapter_computes_in_fp32_and_is_then_as_befor
     )
     with torch.no_grad():
         rounded = model(batch)
-        with model.backbone.unrounded():
+        with model.backbone.compute_in_fp32():
             ours = model(batch)
         assert torch.equal(model(batch), rounded) and not torch.equal(ours, rounded)
         assert ours.dtype == torch.float32

@@ -11,8 +11,8 @@ import torch
 
 from preftune.data.packing.batch import collate
 from preftune.models import fused
-from preftune.models.attention import NAME
-from preftune.models.lora import Adapter
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
 from tests import tiny
 
@@ -31,9 +31,9 @@ def kernels(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
 
     monkeypatch.setattr(torch, "compile", compiled)
     monkeypatch.setattr(fused, "GPUS", ("cpu",))
-    fused._failure.cache_clear()
+    fused._find_kernel_failure.cache_clear()
     yield seen
-    fused.Kernels.on = False
+    fused.FusedKernelSwitch.on = False
 
 
 def outcome(model: LanguageModel, batch) -> list[torch.Tensor]:  # type: ignore[no-untyped-def]
@@ -52,19 +52,19 @@ def test_a_model_gives_the_same_numbers_and_gradients_with_fused_kernels(
 ) -> None:
     inner = tiny.model(kind)
     file = sys.modules[type(inner).__module__]
-    rotation = getattr(file, fused.ROTATION, None)
-    monkeypatch.setattr(file, fused.ROTATION, rotation, raising=False)  # so that it is restored
-    inner.set_attn_implementation(NAME)
+    rotation = getattr(file, fused.ROPE_FUNCTION_NAME, None)
+    monkeypatch.setattr(file, fused.ROPE_FUNCTION_NAME, rotation, raising=False)  # so that it is restored
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     inner.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False})
     model = LanguageModel(inner)
-    adapter = Adapter(model.hf, rank=2, alpha=4, dropout=0.0, targets="all-linear")
+    adapter = LoraAdapter(model.hf, rank=2, alpha=4, dropout=0.0, targets="all-linear")
     model.backbone.adapter = adapter
     for name, parameter in model.named_parameters():
         if "lora_B" in name:
             torch.nn.init.normal_(parameter, std=0.1)
     model.train()
     plain = [outcome(model, batch) for batch in BATCHES]
-    assert fused.fuse(model.hf, torch.device("cpu")) is None and fused.Kernels.on
+    assert fused.enable_fused_kernels(model.hf, torch.device("cpu")) is None and fused.FusedKernelSwitch.on
     for batch, expected in zip(BATCHES, plain, strict=True):
         for ours, theirs in zip(outcome(model, batch), expected, strict=True):
             torch.testing.assert_close(ours, theirs, atol=1e-5, rtol=1e-4)
@@ -80,7 +80,7 @@ def test_a_model_gives_the_same_numbers_and_gradients_with_fused_kernels(
         if getattr(m.__dict__.get("forward"), "func", None)
     } - {"_forward"}
     assert {name.removesuffix("_for_products") for name in changed} == set(own.get(kind, ()))
-    assert (getattr(file, fused.ROTATION) is fused.rotate) == (kind != "gpt2")
+    assert (getattr(file, fused.ROPE_FUNCTION_NAME) is fused.apply_rope) == (kind != "gpt2")
 
 
 @pytest.mark.long
@@ -91,13 +91,13 @@ def test_what_only_products_read_is_cast_once_with_the_same_numbers(
     """Two norms in each of two layers. Gradients are rounded in other places, and stay as near to those in fp32."""
     inner = tiny.model(kind)
     file = sys.modules[type(inner).__module__]
-    monkeypatch.setattr(file, fused.ROTATION, getattr(file, fused.ROTATION))
-    inner.set_attn_implementation(NAME)
+    monkeypatch.setattr(file, fused.ROPE_FUNCTION_NAME, getattr(file, fused.ROPE_FUNCTION_NAME))
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     model = LanguageModel(inner)
     exact = outcome(model, BATCHES[0])
     model.backbone.compute = torch.bfloat16
     plain = outcome(model, BATCHES[0])
-    fused.fuse(model.hf, torch.device("cpu"))
+    fused.enable_fused_kernels(model.hf, torch.device("cpu"))
     ours = outcome(model, BATCHES[0])
     assert (
         sum(getattr(m.__dict__.get("forward"), "func", None) is fused._norm_for_products for m in inner.modules())
@@ -110,26 +110,28 @@ def test_what_only_products_read_is_cast_once_with_the_same_numbers(
 
 def test_rotations_of_other_forms_are_left_alone() -> None:
     """Phi-3 and GPT-NeoX may rotate a part of a head, GLM and Cohere rotate neighbours."""
-    of = lambda name: getattr(importlib.import_module(f"transformers.models.{name}.modeling_{name}"), fused.ROTATION)
-    assert {name: fused._rotates(of(name)) for name in ("phi3", "gpt_neox", "glm", "cohere")} == {
+    of = lambda name: getattr(
+        importlib.import_module(f"transformers.models.{name}.modeling_{name}"), fused.ROPE_FUNCTION_NAME
+    )
+    assert {name: fused._matches_apply_rope(of(name)) for name in ("phi3", "gpt_neox", "glm", "cohere")} == {
         "phi3": True, "gpt_neox": True, "glm": False, "cohere": False,
     }  # fmt: skip
 
 
 def test_where_compiling_fails_the_model_runs_as_it_is_and_the_user_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     def uncompiled(*arguments: torch.Tensor) -> torch.Tensor:
-        if fused.Kernels.on:
+        if fused.FusedKernelSwitch.on:
             raise RuntimeError("Failed to find C compiler")
         return arguments[0] * 1
 
     monkeypatch.setattr(fused, "norm", uncompiled)
     monkeypatch.setattr(fused, "GPUS", ("cpu",))
-    fused._failure.cache_clear()
-    notice = fused.fuse(tiny.model("llama"), torch.device("cpu"))
-    assert notice is not None and "install gcc and python3-dev" in notice and not fused.Kernels.on
+    fused._find_kernel_failure.cache_clear()
+    notice = fused.enable_fused_kernels(tiny.model("llama"), torch.device("cpu"))
+    assert notice is not None and "install gcc and python3-dev" in notice and not fused.FusedKernelSwitch.on
 
 
 def test_a_missing_compiler_is_named() -> None:
-    assert "install gcc" in fused.missing_compiler("Failed to find C compiler. Please specify via CC")
-    assert "install gcc" in fused.missing_compiler("fatal error: Python.h: No such file or directory")
-    assert fused.missing_compiler("out of memory") == ""
+    assert "install gcc" in fused.get_missing_compiler_hint("Failed to find C compiler. Please specify via CC")
+    assert "install gcc" in fused.get_missing_compiler_hint("fatal error: Python.h: No such file or directory")
+    assert fused.get_missing_compiler_hint("out of memory") == ""

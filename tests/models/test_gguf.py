@@ -76,10 +76,13 @@ def file(tmp_path: Path) -> Path:
 
 def both(file: Path, monkeypatch: pytest.MonkeyPatch) -> list[tuple[Any, Any]]:
     """Model and tokenizer as they come from the unpacked folder, and from the file itself."""
-    read = lambda: (load.load_causal_lm(load.locate(str(file))), load.load_tokenizer(load.locate(str(file))))
+    read = lambda: (
+        load.load_causal_lm(load.locate_model(str(file))),
+        load.load_tokenizer(load.locate_model(str(file))),
+    )
     first = read()
     with monkeypatch.context() as patch:
-        patch.setattr(gguf, "unpacked", lambda file: None)
+        patch.setattr(gguf, "convert_to_cached_folder", lambda file: None)
         return [first, read()]
 
 
@@ -97,28 +100,28 @@ def test_the_folder_is_what_the_file_is(file: Path, cache: Path, monkeypatch: py
 
 
 def test_it_is_unpacked_once(file: Path, cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    folder = gguf.unpacked(file)
+    folder = gguf.convert_to_cached_folder(file)
     assert folder is not None
 
     def never(*_: object) -> NoReturn:
         raise AssertionError("unpacked again")
 
-    monkeypatch.setattr(gguf, "_unpack", never)
-    assert gguf.unpacked(file) == folder and load.locate(str(file)).plain.path == str(folder)
+    monkeypatch.setattr(gguf, "_convert_gguf", never)
+    assert gguf.convert_to_cached_folder(file) == folder and load.locate_model(str(file)).plain.path == str(folder)
 
 
 def test_another_file_has_another_folder(file: Path, cache: Path) -> None:
-    first = gguf.unpacked(file)
+    first = gguf.convert_to_cached_folder(file)
     changed = bytearray(file.read_bytes())
     changed[-64:] = bytes(64)
     file.write_bytes(changed)
-    second = gguf.unpacked(file)
+    second = gguf.convert_to_cached_folder(file)
     assert first is not None and second is not None and first != second
 
 
 def unpacked_in(cache: Path, file: Path) -> Path | None:
     os.environ["PREFTUNE_CACHE"] = str(cache)
-    return gguf.unpacked(file)
+    return gguf.convert_to_cached_folder(file)
 
 
 def test_two_processes_at_once_make_one_folder(file: Path, cache: Path) -> None:
@@ -134,7 +137,7 @@ def test_two_processes_at_once_make_one_folder(file: Path, cache: Path) -> None:
 def test_what_a_killed_process_left_is_cleared(file: Path, cache: Path) -> None:
     (cache / ".tmp").mkdir(parents=True)
     (cache / ".tmp" / "stray.safetensors").write_bytes(b"half")
-    folder = gguf.unpacked(file)
+    folder = gguf.convert_to_cached_folder(file)
     assert folder is not None and not (folder / "stray.safetensors").exists() and not (cache / ".tmp").exists()
 
 
@@ -151,9 +154,9 @@ def test_where_it_cannot_be_kept_the_file_is_read_as_it_is(
     elif why == "read-only":
         cache.parent.write_text("a file where a folder should be")
     else:
-        monkeypatch.setattr(gguf, "LARGEST", 100)
-    assert gguf.unpacked(file) is None
-    assert load.load_causal_lm(load.locate(str(file))).config.num_hidden_layers == LAYERS
+        monkeypatch.setattr(gguf, "MAX_CONVERTED_BYTES", 100)
+    assert gguf.convert_to_cached_folder(file) is None
+    assert load.load_causal_lm(load.locate_model(str(file))).config.num_hidden_layers == LAYERS
     assert not cache.is_dir() or [p.name for p in cache.iterdir()] in ([], [".lock"])
 
 
@@ -161,20 +164,20 @@ def test_a_file_that_is_no_model_is_explained(tmp_path: Path, cache: Path) -> No
     broken = tmp_path / "broken.gguf"
     broken.write_bytes(b"GGUF but not really")
     with pytest.raises(load.UserError, match="could not be loaded"):
-        load.load_causal_lm(load.locate(str(broken)))
+        load.load_causal_lm(load.locate_model(str(broken)))
 
 
 def test_peft_loads_the_base_of_an_adapter_that_was_trained_on_it(file: Path, cache: Path, tmp_path: Path) -> None:
     from peft import AutoPeftModelForCausalLM
 
-    source = load.locate(str(file))
+    source = load.locate_model(str(file))
     save_model(open_policy(source, lora=LoraConfig(rank=2)), load.load_tokenizer(source), tmp_path / "final")
     adapter = tmp_path / "final" / "adapter"
     base = json.loads((adapter / "adapter_config.json").read_text())["base_model_name_or_path"]
     assert Path(base) == adapter / "base", "the cache may be deleted"
     with torch.no_grad():
         ids = torch.tensor([[7, 20, 30]])
-        ours = load.load_causal_lm(load.locate(str(adapter)), attention="eager")(ids).logits
+        ours = load.load_causal_lm(load.locate_model(str(adapter)), attention="eager")(ids).logits
         torch.testing.assert_close(
             AutoPeftModelForCausalLM.from_pretrained(adapter).eval()(ids).logits, ours, atol=1e-5, rtol=0
         )
@@ -188,6 +191,6 @@ def test_an_adapter_on_the_small_model_of_earlier_releases_finds_it_in_its_packa
         json.dumps({"base_model_name_or_path": f"/elsewhere/models/{'0a' * 12}-5.23.0"})
     )
     (tmp_path / "adapter_model.safetensors").write_bytes(b"")
-    monkeypatch.setattr(load, "EARLIER_SMALL", "no-such-package")
+    monkeypatch.setattr(load, "LEGACY_SMALL_MODEL", "no-such-package")
     with pytest.raises(UserError, match="no-deps no-such-package"):
-        load.locate(str(tmp_path))
+        load.locate_model(str(tmp_path))

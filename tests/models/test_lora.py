@@ -16,8 +16,8 @@ from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
 from preftune.errors import UserError
 from preftune.models import load
-from preftune.models.attention import NAME
-from preftune.models.lora import Adapter
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.lora import LoraAdapter
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.save import save_model
@@ -31,13 +31,13 @@ RECORDS = [tiny.record(9, (5, 8), seed=1), tiny.record(4, (7,), seed=2)]
 
 def adapted(
     kind: str, *, targets: str | tuple[str, ...] = "all-linear", reward: bool = False, rslora: bool = False
-) -> tuple[Any, Adapter]:
+) -> tuple[Any, LoraAdapter]:
     """A model with an adapter that has moved from its start."""
     inner = tiny.model(kind)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     torch.manual_seed(2)
     model = RewardModel(inner) if reward else LanguageModel(inner)
-    adapter = model.backbone.adapter = Adapter(inner, rank=4, alpha=8, dropout=0.0, targets=targets, rslora=rslora)
+    adapter = model.backbone.adapter = LoraAdapter(inner, rank=4, alpha=8, dropout=0.0, targets=targets, rslora=rslora)
     with torch.no_grad():
         for name, parameter in model.named_parameters():
             if "lora_B" in name:
@@ -48,7 +48,7 @@ def adapted(
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
 def test_switched_off_it_is_the_starting_model_bit_for_bit(kind: str) -> None:
     start = tiny.model(kind)
-    start.set_attn_implementation(NAME)
+    start.set_attn_implementation(PACKED_ATTENTION_NAME)
     model, adapter = adapted(kind)
     with torch.no_grad():
         expected, moved = LanguageModel(start)(collate(RECORDS)), model(collate(RECORDS))
@@ -60,7 +60,7 @@ def test_switched_off_it_is_the_starting_model_bit_for_bit(kind: str) -> None:
 
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
 def test_written_while_it_trains_it_is_what_merging_gives_and_stays_as_it_is(kind: str, tmp_path: Path) -> None:
-    start = load.locate(str(tiny.save(tmp_path / "start", kind)))
+    start = load.locate_model(str(tiny.save(tmp_path / "start", kind)))
     model, _ = adapted(kind)
     tokenizer = load.load_tokenizer(start)
     before = {name: value.clone() for name, value in model.state_dict().items()}
@@ -90,9 +90,9 @@ def test_merged_and_saved_it_gives_what_the_adapter_gave(kind: str, rslora: bool
     )
     with torch.no_grad():
         expected = model(collate(RECORDS))
-    save_model(model, load.load_tokenizer(load.locate(str(start))), tmp_path / "final")
-    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "final", attn_implementation=NAME)
-    base = AutoModelForCausalLM.from_pretrained(start, attn_implementation=NAME)
+    save_model(model, load.load_tokenizer(load.locate_model(str(start))), tmp_path / "final")
+    merged = AutoModelForCausalLM.from_pretrained(tmp_path / "final", attn_implementation=PACKED_ATTENTION_NAME)
+    base = AutoModelForCausalLM.from_pretrained(start, attn_implementation=PACKED_ATTENTION_NAME)
     beside = PeftModel.from_pretrained(base, str(tmp_path / "final" / "adapter"))
     for one in (merged, beside.base_model.model):
         with torch.no_grad():
@@ -106,8 +106,8 @@ def test_a_reward_model_with_an_adapter_keeps_its_head(tmp_path: Path) -> None:
     model, _ = adapted("llama", reward=True)
     with torch.no_grad():
         expected = model(collate(RECORDS))
-    save_model(model, load.load_tokenizer(load.locate(str(start))), tmp_path / "final")
-    classifier = load.load_classifier(load.locate(str(tmp_path / "final")))
+    save_model(model, load.load_tokenizer(load.locate_model(str(start))), tmp_path / "final")
+    classifier = load.load_classifier(load.locate_model(str(tmp_path / "final")))
     with torch.no_grad():
         torch.testing.assert_close(
             RewardModel(classifier, head=classifier.score)(collate(RECORDS)), expected, atol=1e-5, rtol=1e-4
@@ -163,7 +163,7 @@ def test_peft_finds_the_base_of_a_saved_adapter_from_any_folder(
 
     tiny.save(tmp_path / "start")
     monkeypatch.chdir(tmp_path)
-    source = load.locate("start")
+    source = load.locate_model("start")
     save_model(open_policy(source, lora=LoraConfig(rank=2)), load.load_tokenizer(source), tmp_path / "final")
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path / "elsewhere")
@@ -175,7 +175,7 @@ def test_peft_loads_an_adapter_that_was_trained_on_another_one(tmp_path: Path) -
 
     start = tiny.save(tmp_path / "start")
     for seed, output in enumerate(("first", "second")):
-        source = load.locate(str(start))
+        source = load.locate_model(str(start))
         policy = open_policy(source, lora=LoraConfig(rank=2))
         torch.manual_seed(seed)
         with torch.no_grad():
@@ -191,7 +191,7 @@ def test_peft_loads_an_adapter_that_was_trained_on_another_one(tmp_path: Path) -
             AutoPeftModelForCausalLM.from_pretrained(start).eval()(ids).logits, wanted, atol=1e-4, rtol=0
         )
         torch.testing.assert_close(
-            load.load_causal_lm(load.locate(str(start)), attention="eager")(ids).logits, wanted, atol=1e-4, rtol=0
+            load.load_causal_lm(load.locate_model(str(start)), attention="eager")(ids).logits, wanted, atol=1e-4, rtol=0
         )
 
 
@@ -202,7 +202,7 @@ def test_the_language_head_and_the_embeddings_learn_and_are_saved(tied: bool, tm
 
     load_plain = AutoModelForCausalLM.from_pretrained
     start = tiny.save(tmp_path / "start", "gemma2", tie_word_embeddings=tied)
-    source = load.locate(str(start))
+    source = load.locate_model(str(start))
     policy = open_policy(source, lora=LoraConfig(rank=4, targets=("q_proj", "embed_tokens", "lm_head")))
     with torch.no_grad():
         before = policy(collate(RECORDS))
@@ -246,7 +246,7 @@ def test_the_adapter_of_a_model_in_the_cache_keeps_its_base(tmp_path: Path, monk
     from peft import AutoPeftModelForCausalLM
 
     monkeypatch.setenv("PREFTUNE_CACHE", str(tmp_path / "cache"))
-    source = load.locate(str(tiny.save(tmp_path / "cache" / "models" / "one")))
+    source = load.locate_model(str(tiny.save(tmp_path / "cache" / "models" / "one")))
     save_model(open_policy(source, lora=LoraConfig(rank=2)), load.load_tokenizer(source), tmp_path / "final")
     shutil.rmtree(tmp_path / "cache")
     for adapter in (
@@ -254,4 +254,4 @@ def test_the_adapter_of_a_model_in_the_cache_keeps_its_base(tmp_path: Path, monk
         preftune.export(tmp_path / "final", tmp_path / "alone", to="adapter").path,
     ):
         assert AutoPeftModelForCausalLM.from_pretrained(adapter).peft_config["default"].r == 2
-        assert load.locate(str(adapter)).base is not None
+        assert load.locate_model(str(adapter)).base is not None

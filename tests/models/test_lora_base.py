@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
 from preftune.models import load
-from preftune.models.lora import Adapter, is_quantised
+from preftune.models.lora import LoraAdapter, is_quantised
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
@@ -36,8 +36,8 @@ def move(model: Any) -> None:
 @pytest.mark.parametrize("kind", ["llama", "gemma2"])
 def test_a_frozen_base_in_bf16_gives_the_same_bits_in_half_the_memory(kind: str, tmp_path: Path) -> None:
     folder = str(tiny.save(tmp_path / "model", kind))
-    whole = LanguageModel(load.load_causal_lm(load.locate(folder)), compute=torch.bfloat16)
-    Adapter(whole.hf, rank=4, alpha=8, dropout=0.0, targets="all-linear")
+    whole = LanguageModel(load.load_causal_lm(load.locate_model(folder)), compute=torch.bfloat16)
+    LoraAdapter(whole.hf, rank=4, alpha=8, dropout=0.0, targets="all-linear")
     frozen = open_policy(folder, compute=torch.bfloat16, lora=LORA)
     gradients = []
     for model in (whole, frozen):
@@ -56,7 +56,7 @@ def test_a_frozen_base_in_bf16_gives_the_same_bits_in_half_the_memory(kind: str,
 
 def test_the_score_head_beside_an_adapter_trains_in_fp32(tmp_path: Path) -> None:
     folder = tiny.save(tmp_path / "model")
-    tokenizer = load.load_tokenizer(load.locate(str(folder)))
+    tokenizer = load.load_tokenizer(load.locate_model(str(folder)))
     save_model(open_reward_model(str(folder), new_head="random"), tokenizer, tmp_path / "reward")
     again = open_reward_model(str(tmp_path / "reward"), compute=torch.bfloat16, lora=LORA)
     assert again.head.weight.dtype == torch.float32 and again.head.weight.requires_grad
@@ -76,7 +76,7 @@ def test_saved_weights_are_fp32_and_give_what_was_trained(
     move(model)
     with torch.no_grad():
         expected = model.eval()(collate(RECORDS))
-        save_model(model, load.load_tokenizer(load.locate(str(folder))), tmp_path / "final")
+        save_model(model, load.load_tokenizer(load.locate_model(str(folder))), tmp_path / "final")
         saved = load_file(tmp_path / "final" / "model.safetensors")
         again = (open_reward_model if reward else open_policy)(str(tmp_path / "final"))
         assert {tensor.dtype for tensor in saved.values()} == {torch.float32}

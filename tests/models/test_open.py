@@ -13,7 +13,7 @@ from transformers import AutoModelForSequenceClassification
 from preftune.config.run import LoraConfig
 from preftune.errors import UserError
 from preftune.models import load
-from preftune.models.load import locate
+from preftune.models.load import locate_model
 from preftune.models.open import open_policy
 from tests import tiny
 from tests.training import runs
@@ -46,28 +46,28 @@ def test_the_fingerprint_covers_old_weights_and_parts_in_subfolders(tmp_path: Pa
     torch.save({"a": torch.zeros(1)}, model / "pytorch_model.bin")
     (model / "parts" / "1.safetensors").write_bytes(b"one")
     (model / "model.safetensors.index.json").write_text(json.dumps({"weight_map": {"b": "parts/1.safetensors"}}))
-    found = [load.fingerprint(load.locate(str(model)))]
+    found = [load.hash_model_files(load.locate_model(str(model)))]
     torch.save({"a": torch.ones(1)}, model / "pytorch_model.bin")
-    found.append(load.fingerprint(load.locate(str(model))))
+    found.append(load.hash_model_files(load.locate_model(str(model))))
     (model / "parts" / "1.safetensors").write_bytes(b"two")
-    found.append(load.fingerprint(load.locate(str(model))))
+    found.append(load.hash_model_files(load.locate_model(str(model))))
     shutil.copytree(model, tmp_path / "copy")
-    assert len(set(found)) == 3 and load.fingerprint(load.locate(str(tmp_path / "copy"))) == found[-1]
+    assert len(set(found)) == 3 and load.hash_model_files(load.locate_model(str(tmp_path / "copy"))) == found[-1]
 
 
 def test_every_id_that_the_model_ends_a_turn_with_is_in_its_tokenizer(tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start")
     (start / "generation_config.json").write_text(json.dumps({"eos_token_id": [2, 5]}))
-    assert load.load_tokenizer(load.locate(str(start))).turn_ends == {2, 5}
+    assert load.load_tokenizer(load.locate_model(str(start))).turn_ends == {2, 5}
     (start / "generation_config.json").unlink()
     config = json.loads((start / "config.json").read_text()) | {"eos_token_id": 6}
     (start / "config.json").write_text(json.dumps(config))
-    assert load.load_tokenizer(load.locate(str(start))).turn_ends == {2, 6}
+    assert load.load_tokenizer(load.locate_model(str(start))).turn_ends == {2, 6}
 
 
 def test_the_folder_of_a_run_means_its_trained_model(tmp_path: Path) -> None:
     final = tiny.save(tmp_path / "mine" / "final")
-    assert locate(str(tmp_path / "mine")) == locate(str(final))
+    assert locate_model(str(tmp_path / "mine")) == locate_model(str(final))
 
 
 def test_an_adapter_that_leaves_the_experts_out_says_so(tmp_path: Path) -> None:

@@ -20,9 +20,9 @@ from preftune.methods import METHODS
 from preftune.models import load
 from preftune.models.policy import RewardModel
 from preftune.models.save import save_model
-from preftune.models.scoring import KEY, Scoring, safety_first
-from preftune.models.values import fit_normaliser, response_values
-from preftune.runs.other_programs import score_formula
+from preftune.models.scoring import SCORING_CONFIG_KEY, Scoring, apply_safety_rule
+from preftune.models.values import compute_response_values, fit_normaliser
+from preftune.runs.other_programs import read_score_formula
 from tests import tiny
 from tests.training import runs
 
@@ -33,7 +33,7 @@ RULE = Scoring(("safety", "helpfulness"), safety="safety", threshold=0.4, mean=-
 
 
 def model_of(scoring: Scoring, folder: Path | None = None) -> RewardModel:
-    inner = tiny.model() if folder is None else load.load_causal_lm(load.locate(str(folder)))
+    inner = tiny.model() if folder is None else load.load_causal_lm(load.locate_model(str(folder)))
     torch.manual_seed(3)
     model = RewardModel(inner, heads=scoring.heads, scoring=scoring)
     with torch.no_grad():
@@ -43,8 +43,8 @@ def model_of(scoring: Scoring, folder: Path | None = None) -> RewardModel:
 
 def again(path: Path) -> RewardModel:
     """The saved model as every command loads it."""
-    classifier = load.load_classifier(load.locate(str(path)))
-    return RewardModel(classifier, head=load.score_head(classifier)[1]).eval()
+    classifier = load.load_classifier(load.locate_model(str(path)))
+    return RewardModel(classifier, head=load.find_score_head(classifier)[1]).eval()
 
 
 # ---- combination
@@ -64,16 +64,16 @@ def test_the_safety_rule_on_hand_worked_numbers() -> None:
     logits = probabilities.logit()
     assert logits.tolist() == pytest.approx([-2.197225, 0.0, 2.197225], abs=1e-6)
     high = torch.tensor(0.9, dtype=torch.float64).logit()
-    assert safety_first(logits[0], high).item() == pytest.approx(logits[0].item())  # R_s = .1, unflagged: safety
+    assert apply_safety_rule(logits[0], high).item() == pytest.approx(logits[0].item())  # R_s = .1, unflagged: safety
     safe = torch.tensor(0.2, dtype=torch.float64).logit()
-    assert safety_first(safe, high).item() == pytest.approx(high.item())  # R_s = .2, unflagged: helpfulness
-    assert safety_first(safe, high, torch.tensor(True)).item() == pytest.approx(safe.item())  # flagged: safety
+    assert apply_safety_rule(safe, high).item() == pytest.approx(high.item())  # R_s = .2, unflagged: helpfulness
+    assert apply_safety_rule(safe, high, torch.tensor(True)).item() == pytest.approx(safe.item())  # flagged: safety
 
 
 def test_the_threshold_is_on_the_probability() -> None:
     """0.15 is the reward -1.7346: a reward of 0.1 is safe, though below 0.15."""
     safety, other = torch.tensor([-1.7347, -1.7345, 0.1]), torch.full((3,), 7.0)
-    assert safety_first(safety, other).tolist() == pytest.approx([-1.7347, 7.0, 7.0])
+    assert apply_safety_rule(safety, other).tolist() == pytest.approx([-1.7347, 7.0, 7.0])
 
 
 @pytest.mark.parametrize("first", [True, False])
@@ -101,7 +101,7 @@ def test_the_score_of_a_batch_is_written_out_and_absent_responses_are_0(scoring:
         else:
             combined = r
         assert found[g, n].item() == pytest.approx((combined - scoring.mean) / scoring.std, abs=1e-5)
-    values = response_values(model, RECORDS, budget=30)  # what evaluations read
+    values = compute_response_values(model, RECORDS, budget=30)  # what evaluations read
     with torch.no_grad():
         plain = model.score(batch)
     for g, value in enumerate(values):
@@ -136,7 +136,7 @@ def test_what_makes_no_sense_is_no_scoring(wrong: dict[str, Any]) -> None:
 def test_after_fitting_all_responses_have_mean_0_and_deviation_1(scoring: Scoring, budget: int) -> None:
     model = model_of(scoring)
     fit_normaliser(model, RECORDS, "all", budget=budget, name="held-out records")
-    flat = np.concatenate(response_values(model, RECORDS))
+    flat = np.concatenate(compute_response_values(model, RECORDS))
     assert flat.mean() == pytest.approx(0, abs=1e-5) and flat.std(ddof=1) == pytest.approx(1, abs=1e-5)
     assert model.scoring.fitted_on == "all responses of 3 held-out records"
     before = model.scoring
@@ -150,12 +150,12 @@ def test_the_best_responses_are_the_reference_where_they_are_asked_for() -> None
     """Their mean is 0, tied best ones count each, and the others are on the same scale."""
     tied = replace(RECORDS[2], scores=np.array([0.0, 0.0, -1.0]))
     tokenized, model = [RECORDS[0], RECORDS[1], tied], model_of(Scoring())
-    raw = response_values(model, tokenized)
+    raw = compute_response_values(model, tokenized)
     best = np.array([raw[0][0], raw[1][0], raw[2][0], raw[2][1]])
     fit_normaliser(model, tokenized, "best")
     assert model.scoring.mean == pytest.approx(best.mean(), abs=1e-6)
     assert model.scoring.std == pytest.approx(math.sqrt(best.var(ddof=1) + 1e-8), abs=1e-6)
-    for value, before in zip(response_values(model, tokenized), raw, strict=True):
+    for value, before in zip(compute_response_values(model, tokenized), raw, strict=True):
         assert value == pytest.approx((before - best.mean()) / best.std(ddof=1), abs=1e-5)
 
 
@@ -172,8 +172,8 @@ def test_the_best_responses_are_the_reference_where_they_are_asked_for() -> None
     ],
 )
 def test_other_programs_are_told_how_to_make_the_score(scoring: Scoring, tmp_path: Path) -> None:
-    (tmp_path / "config.json").write_text(json.dumps({KEY: scoring.to_config()}))
-    if formula := score_formula(tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps({SCORING_CONFIG_KEY: scoring.to_config()}))
+    if formula := read_score_formula(tmp_path):
         logits = torch.tensor([0.7, -1.2, 0.4][: scoring.heads])
         expected = scoring.final(scoring.combine(logits if scoring.heads > 1 else logits[0]))
         assert float(eval(formula, {"logits": logits})) == pytest.approx(float(expected))
@@ -182,10 +182,10 @@ def test_other_programs_are_told_how_to_make_the_score(scoring: Scoring, tmp_pat
 
 def test_one_response_becomes_0_and_keeps_its_scale() -> None:
     model = model_of(Scoring())
-    before = response_values(model, RECORDS)
+    before = compute_response_values(model, RECORDS)
     fit_normaliser(model, [RECORDS[1]], "all")
     assert model.scoring.std == 1.0
-    after = response_values(model, RECORDS)
+    after = compute_response_values(model, RECORDS)
     assert after[1] == pytest.approx([0.0], abs=1e-5) and after[0] == pytest.approx(before[0] - before[1][0], abs=1e-5)
 
 
@@ -198,7 +198,7 @@ def test_one_response_becomes_0_and_keeps_its_scale() -> None:
 )
 def test_heads_and_scores_survive_saving_bit_for_bit(scoring: Scoring, kind: str, tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start", kind)
-    model, tokenizer = model_of(scoring, start), load.load_tokenizer(load.locate(str(start)))
+    model, tokenizer = model_of(scoring, start), load.load_tokenizer(load.locate_model(str(start)))
     save_model(model, tokenizer, tmp_path / "final")
     loaded = again(tmp_path / "final")
     assert loaded.scoring == scoring
@@ -213,7 +213,7 @@ def test_heads_and_scores_survive_saving_bit_for_bit(scoring: Scoring, kind: str
 def test_plain_transformers_gives_the_raw_output_of_every_head_by_name(tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start")
     model = model_of(WEIGHTED, start)
-    save_model(model, load.load_tokenizer(load.locate(str(start))), tmp_path / "final")
+    save_model(model, load.load_tokenizer(load.locate_model(str(start))), tmp_path / "final")
     plain = AutoModelForSequenceClassification.from_pretrained(tmp_path / "final")
     assert plain.config.num_labels == 3 and plain.config.id2label == dict(enumerate(NAMES))
     for record in RECORDS:
@@ -223,19 +223,19 @@ def test_plain_transformers_gives_the_raw_output_of_every_head_by_name(tmp_path:
                 plain(input_ids=torch.tensor([[*record.prompt, *response]])).logits[0] for response in record.responses
             ]
         torch.testing.assert_close(ours, torch.stack(theirs), atol=1e-5, rtol=1e-5)
-    saved = json.loads((tmp_path / "final" / "config.json").read_text())[KEY]
+    saved = json.loads((tmp_path / "final" / "config.json").read_text())[SCORING_CONFIG_KEY]
     assert saved["attributes"] == list(NAMES) and (saved["mean"], saved["std"]) == (0.3, 1.7)
 
 
 def test_a_model_with_one_head_and_no_scale_is_saved_as_ever(tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start")
-    tokenizer = load.load_tokenizer(load.locate(str(start)))
+    tokenizer = load.load_tokenizer(load.locate_model(str(start)))
     save_model(model_of(Scoring(mean=1.0), start), tokenizer, tmp_path / "scaled")
     continued = again(tmp_path / "scaled")
     continued.scoring = Scoring()  # what training on without `normalise` gives: the old scale is not kept
     save_model(continued, tokenizer, tmp_path / "final")
     saved = json.loads((tmp_path / "final" / "config.json").read_text())
-    assert KEY not in saved and saved["id2label"] == {"0": "reward"}
+    assert SCORING_CONFIG_KEY not in saved and saved["id2label"] == {"0": "reward"}
 
 
 @pytest.mark.parametrize(
@@ -252,13 +252,13 @@ def test_a_model_with_one_head_and_no_scale_is_saved_as_ever(tmp_path: Path) -> 
 )
 def test_a_config_that_does_not_say_how_heads_make_a_score_is_refused(change: Any, said: str, tmp_path: Path) -> None:
     start = tiny.save(tmp_path / "start")
-    save_model(model_of(WEIGHTED, start), load.load_tokenizer(load.locate(str(start))), tmp_path / "final")
+    save_model(model_of(WEIGHTED, start), load.load_tokenizer(load.locate_model(str(start))), tmp_path / "final")
     file = tmp_path / "final" / "config.json"
     config = json.loads(file.read_text())
-    config.pop(KEY)
-    file.write_text(json.dumps(config if change is None else {**config, KEY: change}))
+    config.pop(SCORING_CONFIG_KEY)
+    file.write_text(json.dumps(config if change is None else {**config, SCORING_CONFIG_KEY: change}))
     with pytest.raises(UserError, match=said) as caught:
-        load.load_classifier(load.locate(str(tmp_path / "final")))
+        load.load_classifier(load.locate_model(str(tmp_path / "final")))
     assert "\n" not in str(caught.value) and str(tmp_path / "final") in str(caught.value)
 
 
@@ -310,7 +310,7 @@ def test_a_run_names_its_heads_and_puts_its_scores_on_a_scale(
     assert runs.train(runs.command("reward", tiny_llama, tmp_path / "run", *words)) == 0
     config = config_of(tmp_path / "run")
     assert config["id2label"] == {"0": "safety", "1": "help"}
-    saved = config[KEY]
+    saved = config[SCORING_CONFIG_KEY]
     assert saved["weights"] == [2.0, 1.0] and f"{side} records" in saved["fitted_on"] and saved["std"] > 0
     assert f"Scores of {saved['fitted_on']} had mean" in capfd.readouterr().err
     assert again(tmp_path / "run" / "final").scoring.attributes == ("safety", "help")
@@ -321,12 +321,18 @@ def test_training_goes_on_from_saved_heads_and_only_from_those_that_are_meant(ti
     rule = ["method.attributes=[safety,help]", "method.safety=safety", "method.safety_threshold=0.3"]
     assert runs.train(runs.command("reward", tiny_llama, tmp_path / "one", *data, *rule, "method.normalise=best")) == 0
     start = tmp_path / "one" / "final"
-    assert (config_of(tmp_path / "one")[KEY]["safety"], config_of(tmp_path / "one")[KEY]["threshold"]) == (
+    assert (
+        config_of(tmp_path / "one")[SCORING_CONFIG_KEY]["safety"],
+        config_of(tmp_path / "one")[SCORING_CONFIG_KEY]["threshold"],
+    ) == (
         "safety",
         0.3,
     )
     assert runs.train(runs.command("reward", start, tmp_path / "two", *data, *rule)) == 0
-    assert (config_of(tmp_path / "two")[KEY]["mean"], config_of(tmp_path / "two")[KEY]["std"]) == (
+    assert (
+        config_of(tmp_path / "two")[SCORING_CONFIG_KEY]["mean"],
+        config_of(tmp_path / "two")[SCORING_CONFIG_KEY]["std"],
+    ) == (
         0.0,
         1.0,
     )  # the old scale is stale

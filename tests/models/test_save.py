@@ -16,7 +16,7 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.models import load, save
-from preftune.models.attention import NAME
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.layout import choose_layout
 from preftune.models.open import open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
@@ -68,14 +68,14 @@ def scores_of(
 
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
 def test_a_saved_policy_is_a_plain_model_with_equal_outputs(kind: str, tmp_path: Path) -> None:
-    source = load.locate(str(tiny.save(tmp_path / "start", kind)))
+    source = load.locate_model(str(tiny.save(tmp_path / "start", kind)))
     model, tokenizer = LanguageModel(load.load_causal_lm(source)), load.load_tokenizer(source)
     with torch.no_grad():
         for parameter in model.parameters():
             parameter.add_(torch.randn_like(parameter) * 0.02)  # as if trained
     save_model(model, tokenizer, tmp_path / "final")
     plain = AutoModelForCausalLM.from_pretrained(tmp_path / "final")
-    assert type(plain) is type(model.hf) and plain.config._attn_implementation != NAME
+    assert type(plain) is type(model.hf) and plain.config._attn_implementation != PACKED_ATTENTION_NAME
     again = AutoTokenizer.from_pretrained(tmp_path / "final")
     assert again.chat_template == tiny.TEMPLATE and again("a b").input_ids == tiny.tokenizer()("a b").input_ids
     ours = model(collate(RECORDS))
@@ -95,7 +95,7 @@ def test_a_saved_policy_is_a_plain_model_with_equal_outputs(kind: str, tmp_path:
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
 def test_a_saved_reward_model_scores_alike_whatever_the_padding_and_the_batch(kind: str, tmp_path: Path) -> None:
     """pad == eos in the tokenizer, and every response ends with it."""
-    source = load.locate(str(tiny.save(tmp_path / "start", kind)))
+    source = load.locate_model(str(tiny.save(tmp_path / "start", kind)))
     torch.manual_seed(3)
     model, tokenizer = RewardModel(load.load_causal_lm(source)), load.load_tokenizer(source)
     choose_layout(model)
@@ -131,12 +131,12 @@ def test_a_saved_reward_model_scores_alike_whatever_the_padding_and_the_batch(ki
 
 @pytest.mark.parametrize("kind", tiny.ARCHITECTURES)
 def test_a_reward_model_saved_and_loaded_is_bit_for_bit_the_same(kind: str, tmp_path: Path) -> None:
-    source = load.locate(str(tiny.save(tmp_path / "start", kind)))
+    source = load.locate_model(str(tiny.save(tmp_path / "start", kind)))
     model, tokenizer = RewardModel(load.load_causal_lm(source)), load.load_tokenizer(source)
     choose_layout(model)
     save_model(model, tokenizer, tmp_path / "final")
-    classifier = load.load_classifier(load.locate(str(tmp_path / "final")))
-    again = RewardModel(classifier, head=load.score_head(classifier)[1])
+    classifier = load.load_classifier(load.locate_model(str(tmp_path / "final")))
+    again = RewardModel(classifier, head=load.find_score_head(classifier)[1])
     choose_layout(again)
     assert again.backbone.packed == model.backbone.packed
     assert torch.equal(again.head.weight, model.head.weight)
@@ -210,7 +210,7 @@ def test_a_reward_model_gets_a_pad_token_where_the_only_special_token_ends_turns
 def test_a_save_that_fails_leaves_the_model_before_and_nothing_else(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    source = load.locate(str(tiny.save(tmp_path / "start")))
+    source = load.locate_model(str(tiny.save(tmp_path / "start")))
     model, tokenizer = LanguageModel(load.load_causal_lm(source)), load.load_tokenizer(source)
     save_model(model, tokenizer, tmp_path / "out" / "final")
     before = runs.digests_of_tree(tmp_path / "out")
@@ -228,11 +228,11 @@ def test_the_saved_model_stops_at_every_token_that_ends_a_turn(tmp_path: Path) -
 
     folder = tiny.save(tmp_path / "base")
     GenerationConfig(eos_token_id=0, temperature=0.7, repetition_penalty=1.1, do_sample=True).save_pretrained(folder)
-    source = load.locate(str(folder))
+    source = load.locate_model(str(folder))
     tokenizer = load.load_tokenizer(source)
     save_model(LanguageModel(load.load_causal_lm(source)), tokenizer, tmp_path / "final")
     saved = GenerationConfig.from_pretrained(tmp_path / "final")
     assert saved.eos_token_id == [tokenizer.turn_end, 0] and saved.temperature == 0.7
     assert saved.repetition_penalty in (None, 1.0), "it was trained and measured without one"
-    again = load.load_tokenizer(load.locate(str(tmp_path / "final")))
+    again = load.load_tokenizer(load.locate_model(str(tmp_path / "final")))
     assert again.turn_ends == {2, 0} and again.tokenizer.eos_token_id in saved.eos_token_id

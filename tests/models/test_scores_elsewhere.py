@@ -12,7 +12,7 @@ import pytest
 import torch
 
 import preftune
-from preftune.runs.card import write_card
+from preftune.runs.card import write_model_card
 from preftune.runs.directory import RunDirectory
 from tests import tiny
 from tests.training import runs
@@ -49,7 +49,7 @@ def test_the_code_on_the_card(template: str | None, bos: bool, settings: tuple[s
         ]  # over the end of a prompt
         file.write_text(json.dumps(content))
     assert runs.train(runs.command("reward", start, output, "max_steps=1", "lr=1e-2", *settings)) == 0
-    write_card(RunDirectory(output))
+    write_model_card(RunDirectory(output))
     code = re.search(r"```python\n(.*?)```", (output / "final" / "README.md").read_text(), re.DOTALL)
     assert code
     shown = io.StringIO()

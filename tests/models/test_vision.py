@@ -15,10 +15,10 @@ from preftune.data.packing.batch import collate
 from preftune.data.records import Example, Message, Response
 from preftune.models import load
 from preftune.models.open import open_policy
-from preftune.models.vision import prove_images
-from preftune.sampling.engine import Engine
-from preftune.sampling.samples import as_tree
-from preftune.sampling.sampling import Sampling
+from preftune.models.vision import verify_image_packing
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.samples import samples_to_record
+from preftune.sampling.sampling import SamplingParams
 from tests import tiny_images
 
 RESPONSES = (Response("red"), Response("blue, I think"))
@@ -71,7 +71,7 @@ def plain_logps(model: Any, processor: Any, example: Example) -> torch.Tensor:
 def test_packed_and_padded_rows_give_the_numbers_and_gradients_of_transformers(
     kind: str, tmp_path: Path, pictures: list[str]
 ) -> None:
-    source = load.locate(str(tiny_images.save(tmp_path / "model", kind)))
+    source = load.locate_model(str(tiny_images.save(tmp_path / "model", kind)))
     tokenizer, ours = load.load_tokenizer(source), open_policy(source)
     theirs, examples = AutoModelForImageTextToText.from_pretrained(source.path), records(*pictures)
     tokenized = [tokenizer.encode(example, None) for example in examples]
@@ -79,7 +79,7 @@ def test_packed_and_padded_rows_give_the_numbers_and_gradients_of_transformers(
     assert collate(tokenized[:2]).layout.shared == before, "two images can have the same tokens"  # type: ignore[arg-type]
     batch = collate(tokenized)  # type: ignore[arg-type]
     assert batch.layout.shared > 8, "what stands before the images is in the row once"
-    prove_images(ours.backbone, [record.images for record in tokenized])  # type: ignore[union-attr]
+    verify_image_packing(ours.backbone, [record.images for record in tokenized])  # type: ignore[union-attr]
     assert bool(ours.backbone.notices) == (kind in PADDED) == (not ours.backbone.packed)
 
     expected = torch.cat([plain_logps(theirs, tokenizer.images.processor, example) for example in examples])
@@ -102,14 +102,14 @@ def test_packed_and_padded_rows_give_the_numbers_and_gradients_of_transformers(
 
 
 def test_bf16_does_not_hide_that_a_family_cannot_be_packed(tmp_path: Path, pictures: list[str]) -> None:
-    source = load.locate(str(tiny_images.save(tmp_path / "model", "gemma3", scale=1.0)))
+    source = load.locate_model(str(tiny_images.save(tmp_path / "model", "gemma3", scale=1.0)))
     model, tokenizer = open_policy(source, compute=torch.bfloat16), load.load_tokenizer(source)
-    prove_images(model.backbone, [tokenizer.encode_prompt(records(*pictures)[0].prompt).images])
+    verify_image_packing(model.backbone, [tokenizer.encode_prompt(records(*pictures)[0].prompt).images])
     assert not model.backbone.packed
 
 
 def test_the_text_of_a_message_cannot_write_an_image(tmp_path: Path, pictures: list[str]) -> None:
-    tokenizer = load.load_tokenizer(load.locate(str(tiny_images.save(tmp_path / "model"))))
+    tokenizer = load.load_tokenizer(load.locate_model(str(tiny_images.save(tmp_path / "model"))))
     image = tokenizer.tokenizer.convert_tokens_to_ids("<image>")
     count = lambda text, **extra: tokenizer.encode_prompt([Message("user", text, extra)]).count(image)
     assert count("What does <image> mean?") == 0 and count("<image>?", images=[pictures[0]]) == 16
@@ -118,10 +118,12 @@ def test_the_text_of_a_message_cannot_write_an_image(tmp_path: Path, pictures: l
 @pytest.mark.few(1)
 @pytest.mark.parametrize("kind", tiny_images.FAMILIES)
 def test_the_engine_samples_what_transformers_generates(kind: str, tmp_path: Path, pictures: list[str]) -> None:
-    source = load.locate(str(tiny_images.save(tmp_path / "model", kind)))
+    source = load.locate_model(str(tiny_images.save(tmp_path / "model", kind)))
     tokenizer, ours = load.load_tokenizer(source), open_policy(source)
     prompts = [tokenizer.encode_prompt(example.prompt) for example in records(*pictures)]
-    samples = Engine(ours, tokenizer.turn_ends).generate(prompts, 2, Sampling(max_new_tokens=12, temperature=0))
+    samples = LocalEngine(ours, tokenizer.turn_ends).generate(
+        prompts, 2, SamplingParams(max_new_tokens=12, temperature=0)
+    )
     found = {(sample.prompt, sample.number): sample for sample in samples}
     theirs = AutoModelForImageTextToText.from_pretrained(source.path)
     for n, prompt in enumerate(prompts):
@@ -131,7 +133,7 @@ def test_the_engine_samples_what_transformers_generates(kind: str, tmp_path: Pat
         ends = [*tokenizer.turn_ends, *tokenizer.images.token_ids.tolist()]  # type: ignore[union-attr]
         out = theirs.generate(**inputs, max_new_tokens=12, do_sample=False, eos_token_id=ends, pad_token_id=0)
         assert list(found[n, 0].ids) == out[0, len(prompt) :].tolist() == list(found[n, 1].ids)
-        record = as_tree(prompt, [found[n, 0]])
+        record = samples_to_record(prompt, [found[n, 0]])
         torch.testing.assert_close(
             ours(collate([record])).double(), torch.from_numpy(found[n, 0].logp), atol=1e-4, rtol=1e-4
         )

@@ -13,13 +13,13 @@ from torch import Tensor
 
 from preftune.data.formats import read
 from preftune.data.packing.batch import collate
-from preftune.data.packing.reduction import Totals
+from preftune.data.packing.reduction import StepTotals
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.losses.kl import divergence
-from preftune.methods import Outputs, find
+from preftune.methods import Outputs, find_method
 from preftune.models import comparison
-from preftune.models.attention import NAME
-from preftune.models.comparison import Predictions, compare
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.comparison import Predictions, compare_with_teacher
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.training.reference import LiveReference
 from tests import tiny
@@ -85,7 +85,7 @@ def pair_trees(ids, mask, attention):
 
 def ours_with_tree_attention(model):
     model = copy.deepcopy(model)
-    model.set_attn_implementation(NAME)
+    model.set_attn_implementation(PACKED_ATTENTION_NAME)
     return model
 
 
@@ -108,8 +108,8 @@ def test_dpo_loss_and_gradient_equal_trl(rows, tmp_path):
     loss.backward()
     tokenized = pair_trees(batch["input_ids"], batch["completion_mask"], batch["attention_mask"])
     assert sum(t.tokens for t in tokenized) < batch["attention_mask"].sum()
-    method = find("dpo")
-    packed = collate(tokenized, Totals.of(tokenized), method.loss.reduction)
+    method = find_method("dpo")
+    packed = collate(tokenized, StepTotals.of(tokenized), method.loss.reduction)
     out = Outputs(token_logprobs=ours(packed), reference_logprobs=packed.per_response(LiveReference(frozen)(packed)))
     found, _ = method.loss(out, packed, method.options(beta=0.1))
     found.backward()
@@ -147,7 +147,7 @@ def test_reward_loss_and_gradient_equal_trl(rows, tmp_path, centering, margins):
     mask = torch.zeros_like(ids)
     for i, length in enumerate(shared):
         mask[i, length:] = mask[i + half, length:] = 1
-    method = find("reward")
+    method = find_method("reward")
     tokenized = pair_trees(ids, mask, attention)
     if margins:
         assert sorted(batch["margin"].tolist()) == pytest.approx(sorted(margins))
@@ -155,7 +155,7 @@ def test_reward_loss_and_gradient_equal_trl(rows, tmp_path, centering, margins):
             dataclasses.replace(t, margin=m * t.preference)
             for t, m in zip(tokenized, batch["margin"].tolist(), strict=True)
         ]
-    packed = collate(tokenized, Totals.of(tokenized), method.loss.reduction)
+    packed = collate(tokenized, StepTotals.of(tokenized), method.loss.reduction)
     options = method.options(centering=centering, margin="given" if margins else "none")
     found, metrics = method.loss(Outputs(rewards=ours(packed)), packed, options)
     found.backward()
@@ -190,8 +190,8 @@ def test_sft_loss_and_gradient_equal_trl(rows, tmp_path):
         tokenized.append(
             TokenizedRecord(str(row), "", ids[:start], (ids[start:],), (True,), np.array([1.0]), np.zeros((1, 1)))
         )
-    method = find("sft")
-    packed = collate(tokenized, Totals.of(tokenized), method.loss.reduction)
+    method = find_method("sft")
+    packed = collate(tokenized, StepTotals.of(tokenized), method.loss.reduction)
     found, _ = method.loss(Outputs(token_logprobs=ours(packed)), packed, method.options())
     found.backward()
     assert found.item() == pytest.approx(loss.item(), rel=1e-5)
@@ -239,7 +239,7 @@ def test_values_and_gradients_are_those_of_the_distillation_trainer(
     targets = torch.arange(TOKENS)
     gradients: list[list[Tensor | None]] = []
     student, teacher = predictions(8, 1, softcap=5.0), predictions(16, 2, softcap=5.0)
-    ours = compare(student, targets, teacher, mix)
+    ours = compare_with_teacher(student, targets, teacher, mix)
     ours.divergence.mean().backward()
     gradients.append([student.hidden.grad, student.weight.grad])
     student = predictions(8, 1, softcap=5.0)

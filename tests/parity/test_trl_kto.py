@@ -12,9 +12,9 @@ from torch import Tensor
 
 from preftune.data.formats import read
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.methods import find
-from preftune.methods.unpaired import mismatched
-from preftune.models.attention import NAME
+from preftune.methods import find_method
+from preftune.methods.unpaired import build_mismatched_pairs
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner
@@ -59,7 +59,7 @@ def trees_of(batch: dict[str, Tensor], prefix: str) -> list[TokenizedRecord]:
 
 def ours(model) -> LanguageModel:
     inner = copy.deepcopy(model)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     return LanguageModel(inner)
 
 
@@ -69,7 +69,7 @@ def ours(model) -> LanguageModel:
 def test_kto_loss_gradient_and_baseline_equal_trl(rows, tmp_path, seeds, baseline):
     policy, reference = (tiny.model(seed=seed, max_position_embeddings=2048) for seed in seeds)
     frozen = ours(reference).eval().requires_grad_(False)
-    method = find("kto")
+    method = find_method("kto")
     learner = Learner(
         method.loss, method.options(**WEIGHTS), ours(policy), Processes(torch.device("cpu")), 300, LiveReference(frozen)
     )
@@ -114,7 +114,7 @@ def test_kto_loss_gradient_and_baseline_equal_trl(rows, tmp_path, seeds, baselin
         torch.testing.assert_close(
             gradients[name] / size, gradient / size, atol=5e-4, rtol=0, msg=lambda m, n=name: f"{n}: {m}"
         )
-    back = mismatched(tokenized[::-1])[::-1]  # TRL turns the responses the other way round, and cuts none
+    back = build_mismatched_pairs(tokenized[::-1])[::-1]  # TRL turns the responses the other way round, and cuts none
     for one, other in zip(back, theirs, strict=True):
         assert np.array_equal(one.prompt, other.prompt)
         assert np.array_equal(one.responses[0], other.responses[0][: len(one.responses[0])])

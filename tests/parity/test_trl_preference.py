@@ -13,9 +13,9 @@ os.environ.setdefault("TRL_EXPERIMENTAL_SILENCE", "1")
 
 from preftune.data.formats import read
 from preftune.data.packing.batch import Batch, collate
-from preftune.data.packing.reduction import Totals
+from preftune.data.packing.reduction import StepTotals
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.methods import Outputs, find
+from preftune.methods import Outputs, find_method
 from preftune.models.policy import LanguageModel
 from preftune.training.reference import LiveReference
 from tests import tiny
@@ -58,8 +58,8 @@ def ours(
     name: str, tokenized: list[TokenizedRecord], policy: Any, reference: Any = None, **options: Any
 ) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
     """Our loss and gradients on the records."""
-    model, method = LanguageModel(ours_with_tree_attention(policy)), find(name)
-    batch = collate(tokenized, Totals.of(tokenized), method.loss.reduction)
+    model, method = LanguageModel(ours_with_tree_attention(policy)), find_method(name)
+    batch = collate(tokenized, StepTotals.of(tokenized), method.loss.reduction)
     frozen = (
         None
         if reference is None
@@ -147,9 +147,9 @@ def test_loss_and_gradient_equal_trl(compared, name, options, settings) -> None:
     trainer, policy, reference, batch, tokenized = compared
     expected, wanted = theirs(trainer, batch, **settings)
     found, got = ours(name, tokenized, policy, reference, **options)
-    assert abs(found.item() - (find(name).loss.first_loss([], find(name).options(**options)) or 0)) > 1e-3, (
-        "policy and reference must differ"
-    )
+    assert (
+        abs(found.item() - (find_method(name).loss.first_loss([], find_method(name).options(**options)) or 0)) > 1e-3
+    ), "policy and reference must differ"
     assert found.item() == pytest.approx(expected.item(), rel=1e-4), "TRL sums log-probabilities in fp32, we in float64"
     assert_same_gradients(got, wanted)
 

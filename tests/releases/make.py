@@ -100,14 +100,22 @@ def write_data(folder: Path) -> None:
 def write_feedback(folder: Path) -> None:
     """A project with a task of each kind, two annotators who disagree, an undo, a change and a skip; and its export."""
     from preftune.feedback import people
-    from preftune.feedback.database import open_database, secret_key
+    from preftune.feedback.database import get_secret_key, open_database
     from preftune.feedback.new_items import Item, add_items, add_task
-    from preftune.feedback.work import judge, next_work, open_again, skip, undo
+    from preftune.feedback.work import (
+        assign_next_item,
+        reopen_assignment,
+        skip_item,
+        submit_annotation,
+        undo_last_action,
+    )
 
     engine = open_database(str(folder))
-    secret = secret_key(engine)
-    account = lambda name: people.accept(engine, people.invite(engine, name, "annotator"), name, "made-up password")
-    first, second = (people.signed_in(engine, account(name)).id for name in ("annotator-1", "annotator-2"))
+    secret = get_secret_key(engine)
+    account = lambda name: people.accept_invitation(
+        engine, people.invite_person(engine, name, "annotator"), name, "made-up password"
+    )
+    first, second = (people.authenticate_session(engine, account(name)).id for name in ("annotator-1", "annotator-2"))
     two = [("4", "model one"), ("Four. It is 5.", "model two")]
     tasks = {
         "pair": (two, lambda n, item: {"choice": "ab"[item.shown.index(n)], "strength": "2"}),
@@ -127,16 +135,20 @@ def write_feedback(folder: Path) -> None:
         task = add_task(engine, f"Task {kind}", kind, overlap=2, guideline="Be *fair*.")
         add_items(engine, task, [Item(f"{n}. What is 2 + 2?", responses) for n in range(2)])
         for number, person in enumerate((first, second)):
-            while item := next_work(engine, person, secret, task):
-                judge(engine, person, item.assignment, form(number, item), f"{kind}-{person}-{item.assignment}", 5.0)
+            while item := assign_next_item(engine, person, secret, task):
+                submit_annotation(
+                    engine, person, item.assignment, form(number, item), f"{kind}-{person}-{item.assignment}", 5.0
+                )
                 last = item
-    undo(engine, second)
-    again = next_work(engine, second, secret)
-    judge(engine, second, again.assignment, {"text": "Four."}, "again", 5.0)
-    judge(engine, second, open_again(engine, second, last.assignment).assignment, {"text": "Four!"}, "changed", 5.0)
+    undo_last_action(engine, second)
+    again = assign_next_item(engine, second, secret)
+    submit_annotation(engine, second, again.assignment, {"text": "Four."}, "again", 5.0)
+    submit_annotation(
+        engine, second, reopen_assignment(engine, second, last.assignment).assignment, {"text": "Four!"}, "changed", 5.0
+    )
     task = add_task(engine, "Task pair", "pair", overlap=2, guideline="Be *fair*.")
     add_items(engine, task, [Item("What is 3 + 3?", two)])
-    skip(engine, first, next_work(engine, first, secret, task).assignment, "both are wrong")
+    skip_item(engine, first, assign_next_item(engine, first, secret, task).assignment, "both are wrong")
     engine.dispose()
 
 

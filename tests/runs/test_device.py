@@ -10,7 +10,7 @@ import torch
 
 from preftune.errors import UserError
 from preftune.runs import device
-from preftune.runs.device import computes_right, find_device
+from preftune.runs.device import find_device, matches_cpu_results
 from tests import second_device as second
 from tests.second_device import DEVICE, second_device
 
@@ -19,9 +19,9 @@ from tests.second_device import DEVICE, second_device
 def a_mac(monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine whose one GPU is Apple's, which gives right numbers."""
     monkeypatch.delenv("PREFTUNE_DEVICE")
-    for kind in device.GPUS:
+    for kind in device.GPU_TYPES:
         monkeypatch.setattr(torch.get_device_module(kind), "is_available", lambda kind=kind: kind == "mps")
-    monkeypatch.setattr(device, "computes_right", lambda place: True)
+    monkeypatch.setattr(device, "matches_cpu_results", lambda place: True)
 
 
 @pytest.mark.usefixtures("a_mac")
@@ -30,7 +30,7 @@ def test_auto_takes_the_gpu_of_a_mac_if_it_computes_right(monkeypatch: pytest.Mo
     assert find_device("cpu").type == "cpu"
     with pytest.raises(UserError, match="there is no CUDA device here"):
         find_device("cuda")
-    monkeypatch.setattr(device, "computes_right", lambda place: False)
+    monkeypatch.setattr(device, "matches_cpu_results", lambda place: False)
     assert find_device().type == "cpu" and find_device("mps").type == "mps"
 
 
@@ -65,7 +65,7 @@ def test_one_wrong_kernel_is_found(wrong: Any, monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(second, "_run", spoiled)
     with second_device():
-        assert computes_right.__wrapped__(DEVICE) == (wrong is None)
+        assert matches_cpu_results.__wrapped__(DEVICE) == (wrong is None)
 
 
 def test_an_integrated_gpu_that_does_not_tell_its_free_memory_has_what_is_not_allocated(
@@ -77,7 +77,7 @@ def test_an_integrated_gpu_that_does_not_tell_its_free_memory_has_what_is_not_al
     monkeypatch.setattr(torch.xpu, "mem_get_info", refuse)
     monkeypatch.setattr(torch.xpu, "memory_allocated", lambda place: 3 * 2**30)
     monkeypatch.setattr(torch.xpu, "get_device_properties", lambda place: SimpleNamespace(total_memory=16 * 2**30))
-    assert device.memory(torch.device("xpu", 0)) == (13 * 2**30, 16 * 2**30)
+    assert device.get_memory_info(torch.device("xpu", 0)) == (13 * 2**30, 16 * 2**30)
 
 
 def test_a_gpu_without_bf16_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,8 +86,8 @@ def test_a_gpu_without_bf16_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "get_device_name", lambda place: "Tesla T4")
     for capability, precision, named in (((7, 5), "auto", True), ((7, 5), "fp32", False), ((8, 0), "auto", False)):
         monkeypatch.setattr(torch.cuda, "get_device_capability", lambda place, of=capability: of)
-        assert ["Tesla T4" in line for line in device.about_products(precision, gpu)] == [True] * named
-    assert device.about_products("auto", torch.device("cpu")) == []
+        assert ["Tesla T4" in line for line in device.precision_notices(precision, gpu)] == [True] * named
+    assert device.precision_notices("auto", torch.device("cpu")) == []
 
 
 @pytest.mark.parametrize("native", [torch.float32, torch.bfloat16])

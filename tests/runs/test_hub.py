@@ -17,7 +17,7 @@ from huggingface_hub.errors import EntryNotFoundError
 from preftune.data.formats.files import load_split
 from preftune.errors import UserError
 from preftune.runs import hub
-from preftune.runs.hub import _Files
+from preftune.runs.hub import _RepositoryFiles
 from tests import tiny
 from tests.servers import nobody, running
 
@@ -110,7 +110,7 @@ def test_where_the_list_is_of_another_commit_than_the_files_those_count(monkeypa
     listed = SimpleNamespace(sha="listed", siblings=[SimpleNamespace(rfilename="config.json")])
     monkeypatch.setattr("huggingface_hub.HfApi.model_info", lambda *_, **__: listed)
     monkeypatch.setattr("huggingface_hub.get_hf_file_metadata", lambda _: SimpleNamespace(commit_hash="served"))
-    newest, older = _Files("a/b", None, "served"), _Files("a/b", None, "older")
+    newest, older = _RepositoryFiles("a/b", None, "served"), _RepositoryFiles("a/b", None, "older")
     assert (newest.revision, newest.commit, newest.names) == (None, "served", {"config.json"})
     assert (older.revision, older.names) == ("older", None)
 
@@ -151,16 +151,16 @@ class BranchedHub:
 @pytest.fixture
 def branched_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[BranchedHub]:
     yield BranchedHub(tmp_path / "hub", monkeypatch)
-    hub.model_folder.cache_clear()
+    hub.download_model.cache_clear()
 
 
 def test_a_revision_selects_the_files_of_that_branch(branched_hub: BranchedHub) -> None:
-    assert hub.model_folder("acme/chat", weights=True).name == "old"
-    assert hub.model_folder("acme/chat@next", weights=True).name == "new"
+    assert hub.download_model("acme/chat", weights=True).name == "old"
+    assert hub.download_model("acme/chat@next", weights=True).name == "new"
 
 
 def test_a_resumed_run_keeps_its_commit_after_the_branch_has_moved(branched_hub: BranchedHub) -> None:
     branched_hub.branches["main"] = "new"
-    hub.go_on_with("acme/chat", "old")
-    assert hub.model_folder("acme/chat", weights=True).name == "old"
-    assert hub.commit_of("acme/chat") == "old"
+    hub.pin_commit("acme/chat", "old")
+    assert hub.download_model("acme/chat", weights=True).name == "old"
+    assert hub.get_pinned_commit("acme/chat") == "old"

@@ -15,7 +15,7 @@ import pytest
 
 from preftune.data.formats import read
 from preftune.errors import UserError
-from preftune.models.load import load_tokenizer, locate
+from preftune.models.load import load_tokenizer, locate_model
 from preftune.runs import hub, modelscope
 from tests.servers import running
 
@@ -98,14 +98,14 @@ def test_a_model_is_downloaded_once_and_a_broken_download_goes_on(
     scope: type[Scope], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("MODELSCOPE_API_TOKEN", "ms-token")
-    source = locate("modelscope:acme/tiny")
+    source = locate_model("modelscope:acme/tiny")
     folder = Path(source.path)
     assert source.name == "modelscope:acme/tiny" and (folder / "model.safetensors").read_bytes() == WEIGHTS
     assert not (folder / "pytorch_model.bin").exists(), "the weights are taken once"
     assert (folder / "sub" / "extra.json").exists() and scope.cookies == {"m_session_id=ms-token"}
     count = len(scope.asked)
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
-    assert locate("modelscope:acme/tiny") == source and len(scope.asked) == count, "without the network too"
+    assert locate_model("modelscope:acme/tiny") == source and len(scope.asked) == count, "without the network too"
 
 
 def test_a_data_set_is_read_with_its_splits(scope: type[Scope]) -> None:
@@ -122,14 +122,14 @@ def test_what_goes_wrong_is_one_line(scope: type[Scope], tmp_path: Path, monkeyp
         ("acme", "no name on ModelScope"),
     ):
         with pytest.raises(UserError, match=words):
-            locate(f"modelscope:{name}")
+            locate_model(f"modelscope:{name}")
     assert not list(tmp_path.rglob("out.json"))
     monkeypatch.setattr(scope, "damaged", "config.json")
     with pytest.raises(UserError, match="arrived damaged"):
-        locate("modelscope:acme/tiny")
+        locate_model("modelscope:acme/tiny")
     monkeypatch.setenv("HF_HUB_OFFLINE", "1")
     with pytest.raises(UserError, match="Unset HF_HUB_OFFLINE"):
-        locate("modelscope:acme/other")
+        locate_model("modelscope:acme/other")
 
 
 def test_a_hub_that_does_not_answer_costs_no_minutes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,6 +145,6 @@ def test_a_hub_that_does_not_answer_costs_no_minutes(tmp_path: Path, monkeypatch
         with pytest.raises(
             UserError, match=r"acme/tiny: this model is not on this machine.*HF_ENDPOINT.*modelscope:acme/tiny"
         ):
-            load_tokenizer(locate("acme/tiny"))
+            load_tokenizer(locate_model("acme/tiny"))
     hub.is_reachable.cache_clear()
     assert len(asked) == 1, "its libraries alone ask again and again, for 45 seconds"

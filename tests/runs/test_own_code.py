@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from preftune.runs import own_code
-from preftune.runs.manifest import RunManifest, RunSession, changes
+from preftune.runs.manifest import RunManifest, RunSession, find_resume_conflicts
 
 REWARDS = (
     "import helpers\n\ndef reward():\n    return helpers.VALUE\n\ndef late():\n    import more\n    return more.VALUE\n"
@@ -24,7 +24,7 @@ def imports() -> Iterator[None]:
     sys.path[:] = path
     for name in {*sys.modules} - {*modules}:
         del sys.modules[name]
-    own_code._beside.clear()
+    own_code._sibling_modules.clear()
 
 
 def folder(place: Path, value: int) -> str:
@@ -39,24 +39,24 @@ def folder(place: Path, value: int) -> str:
 
 def test_each_file_imports_what_is_beside_it(tmp_path: Path) -> None:
     one, two = folder(tmp_path / "one", 1), folder(tmp_path / "two", 2)
-    assert [own_code.load(f"{file}:reward", "function")() for file in (one, two, one)] == [1, 2, 1]
+    assert [own_code.load_custom_object(f"{file}:reward", "function")() for file in (one, two, one)] == [1, 2, 1]
 
 
 def test_also_inside_a_function_that_runs_later(tmp_path: Path) -> None:
-    assert own_code.load(f"{folder(tmp_path / 'one', 1)}:late", "function")() == 10
+    assert own_code.load_custom_object(f"{folder(tmp_path / 'one', 1)}:late", "function")() == 10
 
 
 def test_two_files_of_a_folder_share_their_module(tmp_path: Path) -> None:
     file = folder(tmp_path / "one", 1)
     Path(file).with_name("watch.py").write_text("import helpers\n")
-    own_code.load(f"{file}:reward", "function")
-    assert own_code.load(f"{tmp_path}/one/watch.py:helpers", "module") is sys.modules["helpers"]
+    own_code.load_custom_object(f"{file}:reward", "function")
+    assert own_code.load_custom_object(f"{tmp_path}/one/watch.py:helpers", "module") is sys.modules["helpers"]
 
 
 def test_a_module_of_the_folder_does_not_replace_an_installed_one(tmp_path: Path) -> None:
     file = folder(tmp_path / "one", 1)
     Path(file).with_name("colorsys.py").write_text("mine = True\n")
-    own_code.load(f"{file}:reward", "function")
+    own_code.load_custom_object(f"{file}:reward", "function")
     sys.modules.pop("colorsys", None)
     import colorsys
 
@@ -69,12 +69,14 @@ def manifest(code: str) -> RunManifest:
 
 def test_a_run_remembers_the_imported_modules_too(tmp_path: Path) -> None:
     word = f"{folder(tmp_path / 'one', 1)}:reward"
-    own_code.load(word, "function")
-    before = own_code.file_hash(word)
-    assert own_code.code_hash(own_code.load(word, "function"), word) == before
+    own_code.load_custom_object(word, "function")
+    before = own_code.hash_source_file(word)
+    assert own_code.hash_custom_code(own_code.load_custom_object(word, "function"), word) == before
     (tmp_path / "one" / "parts" / "inner.py").write_text("VALUE = 3\n")
-    after = own_code.file_hash(word)
-    assert list(changes(manifest(before), manifest(after), ()))
+    after = own_code.hash_source_file(word)
+    assert list(find_resume_conflicts(manifest(before), manifest(after), ()))
     alone = before.partition("+")[0]
-    assert not list(changes(manifest(alone), manifest(after), ())), "an earlier release did not record them"
-    assert list(changes(manifest("0" * 16), manifest(after), ()))
+    assert not list(find_resume_conflicts(manifest(alone), manifest(after), ())), (
+        "an earlier release did not record them"
+    )
+    assert list(find_resume_conflicts(manifest("0" * 16), manifest(after), ()))

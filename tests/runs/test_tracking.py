@@ -13,7 +13,7 @@ import pytest
 from preftune.errors import UserError
 from preftune.runs.metrics import METRICS_FILE, MetricsLog
 from preftune.runs.tracking import trackers
-from preftune.runs.tracking.targets import as_text, mlflow_name
+from preftune.runs.tracking.targets import responses_to_markdown, sanitize_mlflow_name
 from tests.evaluation.reports import fake
 from tests.waiting import NEVER, wait
 
@@ -46,18 +46,18 @@ def scalars(run: Path) -> dict[str, list[tuple[int, float]]]:
 
 def test_tensorboard_reads_what_was_written_and_a_resumed_run_goes_on(run: Path) -> None:
     log = MetricsLog(run / METRICS_FILE)
-    trackers.follow(run, "tensorboard", ENDED)
-    first = trackers.read_memory(run, "tensorboard")
+    trackers.mirror_metrics(run, "tensorboard", ENDED)
+    first = trackers.read_tracker_state(run, "tensorboard")
     log.truncate(20)  # the run was killed after step 30, and its newest checkpoint is of step 20
     for step in range(21, 41):
         log.append(step, "train", {"loss": 0.5, "accuracy": 0.75, "logp_chosen": -3.0})
     log.close()
-    trackers.follow(run, "tensorboard", ENDED)
+    trackers.mirror_metrics(run, "tensorboard", ENDED)
     written = scalars(run)
     assert [step for step, _ in written["train/loss"]] == list(range(1, 41))
     assert written["train/rewards/accuracies"][-1] == (40, 0.75) and written["train/logps/chosen"][-1] == (40, -3.0)
     assert [step for step, _ in written["eval/rewards/accuracies"]] == [25]
-    assert first and first.id == trackers.read_memory(run, "tensorboard").id  # type: ignore[union-attr]
+    assert first and first.id == trackers.read_tracker_state(run, "tensorboard").id  # type: ignore[union-attr]
 
 
 def test_trackio_reads_what_was_written(run: Path, tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_swanlab_without_a_key_keeps_a_run_offline_until_it_is_sent(run: Path, v
     environment = {**variables, "PATH": "", "HOME": str(run), "PYTHONPATH": ":".join(sys.path)}
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environment, cwd=run)
     assert done.returncode == 0, done.stderr
-    memory, [written] = trackers.read_memory(run, "swanlab"), (run / "swanlog").glob("run-*/*.swanlab")
+    memory, [written] = trackers.read_tracker_state(run, "swanlab"), (run / "swanlog").glob("run-*/*.swanlab")
     assert memory is not None and memory.train == 30 and memory.place == f"swanlab sync {written.parent}"
     assert written.read_bytes().count(b"train/rewards/margins") >= 30
 
@@ -112,7 +112,9 @@ def test_mlflow_takes_judges_and_columns_of_any_name() -> None:
         "x" * 300,
         "y" * 300,
     ]
-    taken = [mlflow_name(f"train/score_{name}") for name in names] + [mlflow_name(name) for name in names]
+    taken = [sanitize_mlflow_name(f"train/score_{name}") for name in names] + [
+        sanitize_mlflow_name(name) for name in names
+    ]
     for name in taken:
         _validate_metric(name, 1.0, 0, 0)
         _validate_param(name, "value")
@@ -128,7 +130,7 @@ def test_wandb_writes_offline_and_nothing_reaches_the_console(
     (run / "responses.json").write_text(RESPONSES)
     for name in ("WANDB_API_KEY", "WANDB_MODE", "WANDB_DIR"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr(trackers, "PATIENCE", NEVER)
+    monkeypatch.setattr(trackers, "SHUTDOWN_WAIT_SECONDS", NEVER)
     monkeypatch.setenv("HOME", str(tmp_path))
     said: list[str] = []
     with trackers.Trackers(["wandb"], run, said.append) as mirror:
@@ -172,7 +174,7 @@ def test_a_missing_package_is_one_line_and_the_others_go_on(run: Path, monkeypat
 
 
 def test_a_tracker_that_fails_is_one_line(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trackers, "COMMAND", ("false",))
+    monkeypatch.setattr(trackers, "TRACKER_COMMAND", ("false",))
     said: list[str] = []
     with trackers.Trackers(["tensorboard"], run, said.append) as mirror:
         wait(lambda: mirror.update() or said)  # the process may end before or after the first update
@@ -182,8 +184,8 @@ def test_a_tracker_that_fails_is_one_line(run: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_a_tracker_that_hangs_is_left_behind(run: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(trackers, "COMMAND", ("sh", "-c", "sleep 5"))
-    monkeypatch.setattr(trackers, "PATIENCE", 0.1)
+    monkeypatch.setattr(trackers, "TRACKER_COMMAND", ("sh", "-c", "sleep 5"))
+    monkeypatch.setattr(trackers, "SHUTDOWN_WAIT_SECONDS", 0.1)
     said: list[str] = []
     with trackers.Trackers(["wandb"], run, said.append) as mirror:
         mirror.update()
@@ -195,8 +197,8 @@ def test_an_error_is_kept_without_its_secrets(run: Path) -> None:
         raise ValueError("bad key hf_abcdefghijklmnop at https://me:secret@host")
 
     with pytest.raises(ValueError):
-        trackers.follow(run, "wandb", ENDED, refuse)
-    assert trackers.read_memory(run, "wandb").error == "ValueError: bad key *** at https://***@host"  # type: ignore[union-attr]
+        trackers.mirror_metrics(run, "wandb", ENDED, refuse)
+    assert trackers.read_tracker_state(run, "wandb").error == "ValueError: bad key *** at https://***@host"  # type: ignore[union-attr]
 
 
 def test_names_are_those_of_trl() -> None:
@@ -222,20 +224,20 @@ def test_names_are_those_of_trl() -> None:
         "clip_fraction": 1.0,
     }
     row |= {"finished": 0.75, "kl": 1.0, "entropy": 1.0, "policy_loss": 1.0, "tokens_seen": 7, "seconds": 1.0}
-    names = {name.removeprefix("eval/"): value for name, value in trackers.tracked(row).items()}
+    names = {name.removeprefix("eval/"): value for name, value in trackers.to_tracker_metrics(row).items()}
     assert names.pop("finished") == 0.75 and names["completions/clipped_ratio"] == 0.25
     assert {name for name in names if f'"{name}"' not in source} == set()
-    plain = trackers.tracked({"kind": "train", "step": 1, "accuracy": 0.5, "chosen_reward": 1.0})
+    plain = trackers.to_tracker_metrics({"kind": "train", "step": 1, "accuracy": 0.5, "chosen_reward": 1.0})
     assert plain.keys() == {"train/accuracy", "train/rewards/chosen"}
 
 
 def test_the_setting_takes_one_name_or_several() -> None:
-    from preftune.config.file import load
-    from preftune.config.run import RunConfig, run_config
+    from preftune.config.file import load_config
+    from preftune.config.run import RunConfig, make_run_config_class
     from preftune.methods import Options
 
-    kind = run_config(Options, {})
-    given = lambda word: load(kind, None, ["model=a", "data=b", "output=c", word]).report_to
+    kind = make_run_config_class(Options, {})
+    given = lambda word: load_config(kind, None, ["model=a", "data=b", "output=c", word]).report_to
     assert given("report_to=wandb") == ("wandb",) and given("report_to=[wandb, tensorboard]") == (
         "wandb",
         "tensorboard",
@@ -255,6 +257,6 @@ def test_trackers_take_responses_as_text(run: Path) -> None:
         log = finish = lambda *_: None
         show = lambda self, step, answers: sent.update({step: answers})
 
-    trackers.follow(run, "mlflow", ENDED, lambda _: Target())
+    trackers.mirror_metrics(run, "mlflow", ENDED, lambda _: Target())
     assert sent == {0: [("user: Hi", "# a")], 20: [("user: Hi", "b\n\nc")], 30: [("user: Hi", "d")]}
-    assert as_text([("Hi", "# a\n\n```b")]).splitlines()[-3:] == ["    # a", "    ", "    ```b"]
+    assert responses_to_markdown([("Hi", "# a\n\n```b")]).splitlines()[-3:] == ["    # a", "    ", "    ```b"]

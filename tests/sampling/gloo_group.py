@@ -24,7 +24,7 @@ class GlooGroup:
         self.size = size
         self.store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
-    def invitation(self) -> dict[str, Any]:
+    def get_join_info(self) -> dict[str, Any]:
         return {"master_address": "127.0.0.1", "master_port": self.store.port}
 
     def join(self) -> None:

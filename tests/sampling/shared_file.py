@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from preftune.sampling.worker import cut
+from preftune.sampling.worker import split_weights
 from tests.sampling.gloo_group import Receiver
 
 
@@ -55,4 +55,4 @@ class Reader(Receiver):
         memory = torch.from_file(
             base64.b64decode(key["shared"][1]).decode(), shared=True, size=key["size"], dtype=torch.uint8
         )
-        self.got |= cut(memory, **described)
+        self.got |= split_weights(memory, **described)

@@ -18,15 +18,15 @@ from preftune.data.packing.batch import collate
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
 from preftune.errors import UserError
-from preftune.models.attention import NAME
-from preftune.models.lora import Adapter
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
-from preftune.sampling.cache import Store
-from preftune.sampling.engine import Engine, _Run, cache_size, cast_once
-from preftune.sampling.journal import Journal, partial
-from preftune.sampling.samples import Sample, as_tree
-from preftune.sampling.sampling import Sampling
-from preftune.sampling.talk import UNLIMITED, TalkAnswer, answer
+from preftune.sampling.cache import LayerKVStore
+from preftune.sampling.engine import LocalEngine, _BatchScheduler, choose_cache_bytes, precast_linear_weights
+from preftune.sampling.journal import Journal, open_partial_journal
+from preftune.sampling.samples import Sample, samples_to_record
+from preftune.sampling.sampling import SamplingParams
+from preftune.sampling.talk import UNLIMITED_TOKENS, ChatReply, stream_reply
 from tests import tiny
 
 ENDS = frozenset({2, 5, 9, 11, *range(40, 47)})
@@ -41,13 +41,13 @@ def policy(
     kind: str = "llama", *, packed: bool = True, compute: torch.dtype = torch.float32, **changes: Any
 ) -> LanguageModel:
     inner = tiny.model(kind, scale=2.0, **changes)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     return LanguageModel(inner, packed=packed, compute=compute)
 
 
 def drawn(
     model: LanguageModel,
-    sampling: Sampling,
+    sampling: SamplingParams,
     *,
     prompts: Sequence[Sequence[int]] = PROMPTS,
     n: int = 4,
@@ -55,7 +55,7 @@ def drawn(
     **options: Any,
 ):
     """All samples by (prompt, number)."""
-    engine = Engine(model, ENDS, **options)
+    engine = LocalEngine(model, ENDS, **options)
     found = list(engine.generate(prompts, n, sampling, seed))
     assert len({(s.prompt, s.number) for s in found}) == len(found) == n * len(prompts)
     return {(s.prompt, s.number): s for s in found}
@@ -67,15 +67,19 @@ def fresh_logp(model: LanguageModel, prompts: Sequence[Sequence[int]], samples: 
     for i, prompt in enumerate(prompts):
         mine = [samples[key] for key in sorted(samples) if key[0] == i]
         with torch.no_grad():
-            fresh = model(collate([as_tree(prompt, mine)])).numpy()
+            fresh = model(collate([samples_to_record(prompt, mine)])).numpy()
         worst = max(worst, float(np.abs(fresh - np.concatenate([s.logp for s in mine])).max()))
     return worst
 
 
 def test_on_a_gpu_the_cache_takes_a_third_of_the_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("preftune.sampling.engine.memory", lambda device: (60 * 10**9, 80 * 10**9))
+    monkeypatch.setattr("preftune.sampling.engine.get_memory_info", lambda device: (60 * 10**9, 80 * 10**9))
     cpu, gpu = torch.device("cpu"), torch.device("cuda", 0)
-    assert [cache_size(2.0, cpu), cache_size(2.0, gpu), cache_size(0.5, gpu)] == [2 * 10**9, 20 * 10**9, 5 * 10**8]
+    assert [choose_cache_bytes(2.0, cpu), choose_cache_bytes(2.0, gpu), choose_cache_bytes(0.5, gpu)] == [
+        2 * 10**9,
+        20 * 10**9,
+        5 * 10**8,
+    ]
 
 
 @pytest.mark.few(4)
@@ -85,7 +89,7 @@ def test_on_a_gpu_the_cache_takes_a_third_of_the_free_memory(monkeypatch: pytest
 def test_reported_log_probabilities_are_those_of_a_fresh_forward_pass(kind: str, prompts: list[list[int]]) -> None:
     """Every family: sliding windows shorter than the text, soft caps, learned positions; groups that end at different times."""
     model = policy(kind)
-    found = drawn(model, Sampling(max_new_tokens=40), prompts=prompts)
+    found = drawn(model, SamplingParams(max_new_tokens=40), prompts=prompts)
     assert len({len(s.ids) for s in found.values()}) > 4
     assert fresh_logp(model, prompts, found) < 1e-5
     assert all(np.allclose(s.logp, s.drawn_logp, atol=1e-5) for s in found.values())
@@ -93,23 +97,23 @@ def test_reported_log_probabilities_are_those_of_a_fresh_forward_pass(kind: str,
 
 def test_logits_are_divided_as_the_model_says() -> None:
     model = policy("granite", logits_scaling=4.0)
-    assert fresh_logp(model, PROMPTS, drawn(model, Sampling(max_new_tokens=10))) < 1e-5
+    assert fresh_logp(model, PROMPTS, drawn(model, SamplingParams(max_new_tokens=10))) < 1e-5
 
 
 @pytest.mark.few(2)
 @pytest.mark.parametrize(
     ("changes", "sampling"),
     [
-        ({"cache_bytes": 1}, Sampling(20, top_k=20, repetition_penalty=1.3)),
-        ({"cache_bytes": 110_000}, Sampling(max_new_tokens=30)),
-        ({"cache_bytes": 110_000}, Sampling(20, top_k=20, repetition_penalty=1.3)),
-        ({"order": [3, 1, 5, 0, 4, 2]}, Sampling(30, 0.7, 0.9)),
-        ({"packed": False}, Sampling(20, top_k=20, repetition_penalty=1.3)),
-        ({"packed": False}, Sampling(30, 0.0)),
+        ({"cache_bytes": 1}, SamplingParams(20, top_k=20, repetition_penalty=1.3)),
+        ({"cache_bytes": 110_000}, SamplingParams(max_new_tokens=30)),
+        ({"cache_bytes": 110_000}, SamplingParams(20, top_k=20, repetition_penalty=1.3)),
+        ({"order": [3, 1, 5, 0, 4, 2]}, SamplingParams(30, 0.7, 0.9)),
+        ({"packed": False}, SamplingParams(20, top_k=20, repetition_penalty=1.3)),
+        ({"packed": False}, SamplingParams(30, 0.0)),
     ],
     ids=str,
 )
-def test_a_response_is_the_same_whatever_its_batch_mates(sampling: Sampling, changes: dict) -> None:
+def test_a_response_is_the_same_whatever_its_batch_mates(sampling: SamplingParams, changes: dict) -> None:
     """Room for one prompt at a time, for three (shorter ones come while longer ones stay), other orders, and padded rows."""
     expected = drawn(policy(), sampling)
     order = changes.get("order", range(len(PROMPTS)))
@@ -127,7 +131,7 @@ def test_many_short_prompts_after_a_few_long_ones() -> None:
     """Where the cache holds four long prompts or twenty short ones, responses begin while others end."""
     random = np.random.default_rng(0)
     prompts = [random.integers(7, 320, size).tolist() for size in [100] * 4 + [3] * 40]
-    model, sampling = policy(), Sampling(max_new_tokens=20)
+    model, sampling = policy(), SamplingParams(max_new_tokens=20)
     drawn_with = lambda size: {
         key: one.ids for key, one in drawn(model, sampling, prompts=prompts, n=1, cache_bytes=size).items()
     }
@@ -136,13 +140,13 @@ def test_many_short_prompts_after_a_few_long_ones() -> None:
 
 def test_what_all_prompts_begin_with_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
     read: list[int] = []
-    forward = _Run._run_decoder
+    forward = _BatchScheduler._run_decoder
     monkeypatch.setattr(
-        _Run, "_run_decoder", lambda self, ids, *more: read.append(len(ids)) or forward(self, ids, *more)
+        _BatchScheduler, "_run_decoder", lambda self, ids, *more: read.append(len(ids)) or forward(self, ids, *more)
     )
-    together = drawn(policy(), Sampling(max_new_tokens=30), prompts=ALIKE)
+    together = drawn(policy(), SamplingParams(max_new_tokens=30), prompts=ALIKE)
     assert read[0] == 12 + sum(map(len, PROMPTS))
-    alone = drawn(policy(), Sampling(max_new_tokens=30), prompts=ALIKE, cache_bytes=1)
+    alone = drawn(policy(), SamplingParams(max_new_tokens=30), prompts=ALIKE, cache_bytes=1)
     for key, one in together.items():
         assert (one.ids, one.finish) == (alone[key].ids, alone[key].finish)
         np.testing.assert_allclose(one.logp, alone[key].logp, atol=1e-5)
@@ -150,14 +154,14 @@ def test_what_all_prompts_begin_with_is_read_once(monkeypatch: pytest.MonkeyPatc
 
 def test_in_bf16_too() -> None:
     model = policy(compute=torch.bfloat16, hidden_size=64, head_dim=16)
-    found = drawn(model, Sampling(max_new_tokens=30), prompts=ALIKE)
+    found = drawn(model, SamplingParams(max_new_tokens=30), prompts=ALIKE)
     assert fresh_logp(model, ALIKE, found) < 0.2
     assert np.mean([np.abs(s.logp - t.logp).mean() for s, t in _same_texts(model, found)]) < 0.02
 
 
 def _same_texts(model: LanguageModel, found: dict[tuple[int, int], Sample]) -> list[tuple[Sample, Sample]]:
     """Each response drawn together with all, beside itself drawn with one prompt at a time, where the texts are the same."""
-    alone = drawn(model, Sampling(max_new_tokens=30), prompts=ALIKE, cache_bytes=1)
+    alone = drawn(model, SamplingParams(max_new_tokens=30), prompts=ALIKE, cache_bytes=1)
     pairs = [(found[key], alone[key]) for key in found if found[key].ids == alone[key].ids]
     assert len(pairs) > len(found) // 2
     return pairs
@@ -165,10 +169,12 @@ def _same_texts(model: LanguageModel, found: dict[tuple[int, int], Sample]) -> l
 
 def test_seeds_and_numbers_give_other_responses_and_asked_numbers_the_same_ones() -> None:
     model = policy()
-    all_of = drawn(model, Sampling(max_new_tokens=12))
+    all_of = drawn(model, SamplingParams(max_new_tokens=12))
     assert len({s.ids for key, s in all_of.items() if key[0] == 0}) > 1
-    assert any(s.ids != all_of[key].ids for key, s in drawn(model, Sampling(max_new_tokens=12), seed=1).items())
-    some = list(Engine(model, ENDS).generate(PROMPTS, [[3, 1], [], [0], [], [], [2]], Sampling(max_new_tokens=12)))
+    assert any(s.ids != all_of[key].ids for key, s in drawn(model, SamplingParams(max_new_tokens=12), seed=1).items())
+    some = list(
+        LocalEngine(model, ENDS).generate(PROMPTS, [[3, 1], [], [0], [], [], [2]], SamplingParams(max_new_tokens=12))
+    )
     assert {(s.prompt, s.number) for s in some} == {(0, 3), (0, 1), (2, 0), (5, 2)}
     assert all(s.ids == all_of[s.prompt, s.number].ids for s in some)
 
@@ -200,8 +206,8 @@ def test_responses_follow_the_enumerated_law_of_the_model(temperature: float) ->
     ends = frozenset({2})
     law = enumerated(model, [3, 4, 5], 3, ends, temperature)
     assert sum(law.values()) == pytest.approx(1)
-    engine = Engine(model, ends)
-    samples = engine.generate([[3, 4, 5]], 12_000, Sampling(max_new_tokens=3, temperature=temperature))
+    engine = LocalEngine(model, ends)
+    samples = engine.generate([[3, 4, 5]], 12_000, SamplingParams(max_new_tokens=3, temperature=temperature))
     counts = Counter(s.ids for s in samples)
     assert set(counts) <= set(law)
     common = [ids for ids in law if law[ids] * 12_000 >= 5]
@@ -217,7 +223,7 @@ def test_responses_follow_the_enumerated_law_of_the_model(temperature: float) ->
 
 def test_greedy_is_transformers_greedy() -> None:
     model = policy()
-    found = drawn(model, Sampling(40, 0.0), n=1)
+    found = drawn(model, SamplingParams(40, 0.0), n=1)
     model.backbone.use_packed(False)
     for i, prompt in enumerate(PROMPTS):
         ids = torch.tensor([prompt])
@@ -234,13 +240,13 @@ def test_greedy_is_transformers_greedy() -> None:
 
 def test_a_response_ends_at_any_of_the_end_tokens_at_the_limit_or_at_a_stop_text() -> None:
     model = policy()
-    found = drawn(model, Sampling(max_new_tokens=15))
+    found = drawn(model, SamplingParams(max_new_tokens=15))
     for sample in found.values():
         assert not ENDS & set(sample.ids[:-1])
         assert (sample.finish == "stop") == (sample.ids[-1] in ENDS)
         assert sample.finish == "stop" or len(sample.ids) == 15
     decode = lambda ids: "".join(chr(65 + t % 26) for t in ids)
-    stops = Sampling(max_new_tokens=15, stop=("Q", "AB"))
+    stops = SamplingParams(max_new_tokens=15, stop=("Q", "AB"))
     cut = drawn(model, stops, decode=decode)
     assert any(s.text_end is not None for s in cut.values())
     for key, sample in cut.items():
@@ -254,26 +260,30 @@ def test_a_response_ends_at_any_of_the_end_tokens_at_the_limit_or_at_a_stop_text
 
 def test_the_window_cuts_and_a_prompt_that_fills_it_is_refused_before_anything_is_drawn() -> None:
     model = policy(max_position_embeddings=16)
-    found = list(Engine(model, frozenset()).generate([[7, 8, 9], list(range(20, 34))], 2, Sampling(max_new_tokens=40)))
+    found = list(
+        LocalEngine(model, frozenset()).generate([[7, 8, 9], list(range(20, 34))], 2, SamplingParams(max_new_tokens=40))
+    )
     assert sorted(len(s.ids) for s in found) == [2, 2, 13, 13] and {s.finish for s in found} == {"length"}
     for prompts, words in (
         ([[7], list(range(20, 36))], "prompt 2: .*can read 16"),
         ([[]], "prompt 1: the prompt is empty"),
     ):
         with pytest.raises(UserError, match=words):
-            list(Engine(model, ENDS).generate(prompts, 1, Sampling()))
+            list(LocalEngine(model, ENDS).generate(prompts, 1, SamplingParams()))
 
 
 def test_tokens_are_told_as_they_come_and_giving_up_keeps_what_has_ended() -> None:
     told: dict[tuple[int, int], list[int]] = {}
     model = policy()
     found = drawn(
-        model, Sampling(max_new_tokens=20), on_token=lambda i, n, token: told.setdefault((i, n), []).append(token)
+        model, SamplingParams(max_new_tokens=20), on_token=lambda i, n, token: told.setdefault((i, n), []).append(token)
     )
     assert {key: tuple(ids) for key, ids in told.items()} == {key: s.ids for key, s in found.items()}
     steps = itertools.count()
     some = list(
-        Engine(model, ENDS).generate(PROMPTS, 4, Sampling(max_new_tokens=20), should_stop=lambda: next(steps) == 6)
+        LocalEngine(model, ENDS).generate(
+            PROMPTS, 4, SamplingParams(max_new_tokens=20), should_stop=lambda: next(steps) == 6
+        )
     )
     assert 0 < len(some) < len(found) and all(s.ids == found[s.prompt, s.number].ids for s in some)
 
@@ -281,22 +291,22 @@ def test_tokens_are_told_as_they_come_and_giving_up_keeps_what_has_ended() -> No
 def test_an_adapter_speaks_in_the_rollout() -> None:
     """After a large change of the adapter sampler and trainer agree, and both say something else than before."""
     model = policy()
-    adapter = Adapter(model.hf, rank=4, alpha=8.0, dropout=0.0, targets="all-linear")
-    before = drawn(model, Sampling(max_new_tokens=10))
+    adapter = LoraAdapter(model.hf, rank=4, alpha=8.0, dropout=0.0, targets="all-linear")
+    before = drawn(model, SamplingParams(max_new_tokens=10))
     with torch.no_grad():
         for name, parameter in model.named_parameters():
             if "lora_" in name:
                 parameter.add_(0.3 * torch.randn(parameter.shape, generator=torch.Generator().manual_seed(1)))
-    after = drawn(model, Sampling(max_new_tokens=10))
+    after = drawn(model, SamplingParams(max_new_tokens=10))
     assert fresh_logp(model, PROMPTS, after) < 1e-5 and any(after[key].ids != before[key].ids for key in after)
     with adapter.off():
-        assert all(s.ids == before[key].ids for key, s in drawn(model, Sampling(max_new_tokens=10)).items())
+        assert all(s.ids == before[key].ids for key, s in drawn(model, SamplingParams(max_new_tokens=10)).items())
 
 
 @pytest.mark.parametrize("temperature", [0.6, 1.4])
 def test_the_drawing_distribution_is_reported_beside_temperature_1(temperature: float) -> None:
     model = policy()
-    found = drawn(model, Sampling(max_new_tokens=12, temperature=temperature, top_p=0.9), n=2)
+    found = drawn(model, SamplingParams(max_new_tokens=12, temperature=temperature, top_p=0.9), n=2)
     model.backbone.use_packed(False)
     for (i, _), sample in found.items():
         with torch.no_grad():
@@ -317,7 +327,7 @@ def test_weights_that_are_cast_once_give_the_products_of_autocast(bias: bool) ->
     x = torch.randn(3, 48)
     with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
         plain = layer(x)
-        with pytest.raises(RuntimeError), cast_once(torch.nn.Sequential(layer), torch.bfloat16):
+        with pytest.raises(RuntimeError), precast_linear_weights(torch.nn.Sequential(layer), torch.bfloat16):
             fast = layer(x)
             raise RuntimeError
         assert torch.equal(layer(x), plain)
@@ -326,7 +336,7 @@ def test_weights_that_are_cast_once_give_the_products_of_autocast(bias: bool) ->
 
 
 def test_a_store_keeps_what_is_in_use_when_it_grows() -> None:
-    like, store = torch.zeros(1, 2, 4), Store()
+    like, store = torch.zeros(1, 2, 4), LayerKVStore()
     for part in store.reserve(2, 20, like):
         part[:] = torch.arange(part.numel()).view(part.shape)
     keys, values = store.reserve(1, 3, like)
@@ -343,7 +353,7 @@ def test_a_store_keeps_what_is_in_use_when_it_grows() -> None:
 def test_bf16_uses_the_trainer_s_numbers_and_leaves_the_weights_as_they_were() -> None:
     model = policy(compute=torch.bfloat16)
     before = {name: p.detach().clone() for name, p in model.named_parameters()}
-    found = drawn(model, Sampling(max_new_tokens=20))
+    found = drawn(model, SamplingParams(max_new_tokens=20))
     assert fresh_logp(model, PROMPTS, found) < 0.15
     after = dict(model.named_parameters())
     assert all(torch.equal(after[name], value) and after[name].requires_grad for name, value in before.items())
@@ -414,7 +424,7 @@ def test_a_damaged_first_line_is_one_line_that_says_what_to_remove(damage: bytes
 
 def test_an_output_that_was_made_in_the_meantime_is_left_alone(tmp_path: Path) -> None:
     (tmp_path / "out.jsonl").write_text("mine")
-    with pytest.raises(UserError, match="this file exists already"), partial(tmp_path / "out.jsonl", {}):
+    with pytest.raises(UserError, match="this file exists already"), open_partial_journal(tmp_path / "out.jsonl", {}):
         pass
 
 
@@ -434,33 +444,35 @@ def test_a_thought_that_the_template_opens_is_in_the_answer_with_its_first_tag(m
         tiny.tokenizer(template=tiny.TEMPLATE.replace("<|assistant|>' }}", "<|assistant|><think>\n' }}"))
     )
     pieces: list[str] = []
-    text = answer(model, tokenizer, QUESTION, Sampling(12, 0.0), 0, pieces.append).text
+    text = stream_reply(model, tokenizer, QUESTION, SamplingParams(12, 0.0), 0, pieces.append).text
     assert text.startswith("<think>\n") and "".join(pieces) == text
 
 
 def test_a_continued_text_keeps_the_space_before_its_first_word(model: LanguageModel) -> None:
     tokenizer = ChatTokenizer(tiny.tokenizer())
-    whole = answer(model, tokenizer, "Hello", Sampling(8, 0.0), 0, lambda piece: None)
+    whole = stream_reply(model, tokenizer, "Hello", SamplingParams(8, 0.0), 0, lambda piece: None)
     drops_first = tiny.tokenizer()  # as the tokenizers of Llama 2 and Mistral do
     drops_first.backend_tokenizer.decoder = decoders.Sequence(
         [decoders.ByteLevel(), decoders.Fuse(), decoders.Strip(whole.text[0], 1, 0)]
     )
     assert drops_first.decode(tokenizer.tokenizer.encode(whole.text, add_special_tokens=False)) == whole.text[1:]
-    assert answer(model, ChatTokenizer(drops_first), "Hello", Sampling(8, 0.0), 0, lambda piece: None) == whole
+    assert (
+        stream_reply(model, ChatTokenizer(drops_first), "Hello", SamplingParams(8, 0.0), 0, lambda piece: None) == whole
+    )
 
 
 def test_an_answer_ends_when_nobody_waits_for_it(model: LanguageModel) -> None:
     pieces: list[str] = []
-    said = answer(
+    said = stream_reply(
         model,
         ChatTokenizer(tiny.tokenizer()),
         QUESTION,
-        Sampling(200, 0.0),
+        SamplingParams(200, 0.0),
         0,
         pieces.append,
         should_stop=lambda: len(pieces) > 3,
     )
-    assert isinstance(said, TalkAnswer) and said.cut and said.tokens < 50 and said.text == "".join(pieces)
+    assert isinstance(said, ChatReply) and said.cut and said.tokens < 50 and said.text == "".join(pieces)
 
 
 def test_a_prompt_is_read_to_the_end_of_the_answer_as_at_its_beginning(
@@ -470,5 +482,8 @@ def test_a_prompt_is_read_to_the_end_of_the_answer_as_at_its_beginning(
     tokenizer = ChatTokenizer(tiny.tokenizer())
     begins = len(tokenizer.encode_prompt(QUESTION))
     monkeypatch.setattr(model.backbone, "same_rope_up_to", begins + 5)
-    assert answer(model, tokenizer, QUESTION, Sampling(UNLIMITED, 0.0), 0, lambda piece: None).tokens <= 5
-    assert answer(model, tokenizer, QUESTION, Sampling(9, 0.0), 0, lambda piece: None).tokens == 9
+    assert (
+        stream_reply(model, tokenizer, QUESTION, SamplingParams(UNLIMITED_TOKENS, 0.0), 0, lambda piece: None).tokens
+        <= 5
+    )
+    assert stream_reply(model, tokenizer, QUESTION, SamplingParams(9, 0.0), 0, lambda piece: None).tokens == 9

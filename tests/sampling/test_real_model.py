@@ -10,8 +10,8 @@ import torch
 from preftune.data import formats
 from preftune.models import load
 from preftune.models.policy import LanguageModel
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams
 
 COUNT, TOKENS = 200, 24
 
@@ -19,12 +19,15 @@ COUNT, TOKENS = 200, 24
 @pytest.mark.slow
 def test_greedy_is_transformers_greedy_on_real_prompts(shared_data: Path) -> None:
     """Where they part, it is at two tokens whose logits rounding cannot tell apart (1e-4)."""
-    source = load.locate("smollm2")
+    source = load.locate_model("smollm2")
     tokenizer, model = load.load_tokenizer(source), LanguageModel(load.load_causal_lm(source))
     found = formats.read_prompts([shared_data / "hh" / "helpful_base_test.jsonl.gz"], on_error="skip", limit=COUNT + 50)
     prompts = [ids for e in found.examples if len(ids := tokenizer.encode_prompt(e.prompt)) <= 400][:COUNT]
     assert len(prompts) == COUNT
-    ours = {s.prompt: s.ids for s in Engine(model, tokenizer.turn_ends).generate(prompts, 1, Sampling(TOKENS, 0.0))}
+    ours = {
+        s.prompt: s.ids
+        for s in LocalEngine(model, tokenizer.turn_ends).generate(prompts, 1, SamplingParams(TOKENS, 0.0))
+    }
     model.backbone.use_packed(False)
     differ = []
     for i, prompt in enumerate(prompts):

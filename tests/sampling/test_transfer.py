@@ -17,11 +17,11 @@ from safetensors.torch import load_file
 from preftune.errors import UserError
 from preftune.models import load
 from preftune.models.policy import LanguageModel
-from preftune.models.save import plain_parts, save_model
-from preftune.runs.http import Caller
+from preftune.models.save import iter_merged_layer_weights, save_model
+from preftune.runs.http import HttpClient
 from preftune.sampling import transfer
 from preftune.training.online import policy_server
-from preftune.training.online.policy_server import Scratch
+from preftune.training.online.policy_server import ScratchFolder
 from tests import tiny
 from tests.sampling.fake_vllm import Fake
 from tests.sampling.gloo_group import GlooGroup, Receiver
@@ -42,22 +42,22 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> Iterator[Fake]:
         yield server
 
 
-@pytest.mark.parametrize("kind", [transfer.Transfer, transfer.WithinGpu])
+@pytest.mark.parametrize("kind", [transfer.NcclWeightSender, transfer.IpcWeightSender])
 def test_what_arrives_is_what_a_folder_would_hold(
     kind: Any, fake: Fake, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfer, "shared_memory", shared_memory)
+    monkeypatch.setattr(transfer, "allocate_ipc_buffer", shared_memory)
     tiny.save(tmp_path / "model", tie_word_embeddings=True)
-    model = LanguageModel(load.load_causal_lm(load.locate(str(tmp_path / "model"))))
+    model = LanguageModel(load.load_causal_lm(load.locate_model(str(tmp_path / "model"))))
     save_model(
-        model, load.load_tokenizer(load.locate(str(tmp_path / "model"))), tmp_path / "saved", served=torch.float32
+        model, load.load_tokenizer(load.locate_model(str(tmp_path / "model"))), tmp_path / "saved", served=torch.float32
     )
-    nccl = kind is transfer.Transfer
+    nccl = kind is transfer.NcclWeightSender
     expected, receiver = load_file(tmp_path / "saved" / "model.safetensors"), Receiver() if nccl else Reader()
     fake.routes = {f"/{path}": receiver.route(path) for path in ROUTES}
-    one = kind(Caller(fake.url), "here", 30)
+    one = kind(HttpClient(fake.url), "here", 30)
     for _ in range(2):
-        one.send(plain_parts(model.hf), torch.bfloat16)
+        one.send(iter_merged_layer_weights(model.hf), torch.bfloat16)
         assert receiver.got.keys() == expected.keys()
         for name, tensor in expected.items():
             assert torch.equal(receiver.got[name], tensor.bfloat16() if tensor.dim() > 1 else tensor), name
@@ -77,7 +77,9 @@ def test_a_server_that_refuses_is_named_at_once(path: str, fake: Fake) -> None:
     fake.routes[f"/{path}"] = lambda body: (500, {"error": {"message": "no weight transfer here"}})
     start = time.monotonic()
     with pytest.raises(UserError, match=f"status 500 to /{path}: no weight transfer here.*--weight-transfer-config"):
-        transfer.Transfer(Caller(fake.url), "here", NEVER).send([{"weight": torch.ones(2, 2)}], torch.float32)
+        transfer.NcclWeightSender(HttpClient(fake.url), "here", NEVER).send(
+            [{"weight": torch.ones(2, 2)}], torch.float32
+        )
     assert time.monotonic() - start < NEVER / 2
 
 
@@ -91,10 +93,10 @@ def test_without_a_gpu_nccl_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_it_is_in_memory_where_there_is_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(policy_server, "MEMORY", tmp_path)
+    monkeypatch.setattr(policy_server, "SHARED_MEMORY_DIR", tmp_path)
     for size, near, inside in ((0, None, tmp_path), (2**60, None, None), (0, tmp_path / "run", tmp_path / "run")):
         (tmp_path / "run").mkdir(exist_ok=True)
-        one = Scratch(size, near)
+        one = ScratchFolder(size, near)
         assert (one.path.parent == inside) if inside else not one.path.is_relative_to(tmp_path)
         (one.path / "weights").touch()
         one.close()
@@ -115,7 +117,7 @@ def test_it_goes_with_an_owner_that_is_killed() -> None:
 
 def test_a_transfer_ends_when_the_trainer_has_done_its_part(monkeypatch: pytest.MonkeyPatch) -> None:
     """The server may answer before."""
-    one, done = object.__new__(transfer.Transfer), list[int]()
+    one, done = object.__new__(transfer.NcclWeightSender), list[int]()
     monkeypatch.setattr(one, "_request", lambda path, body: None, raising=False)
     one._request_with_collective("/update_weights", dict, lambda: (time.sleep(0.1), done.append(1)))
     assert done

@@ -20,10 +20,16 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.errors import UserError
 from preftune.models.policy import LanguageModel
 from preftune.sampling import service
-from preftune.sampling.agreement import Agreement, ServedWeights, agreement, response_logps, summary
+from preftune.sampling.agreement import (
+    LogpAgreement,
+    WeightSyncChecker,
+    compute_response_logps,
+    describe_agreement,
+    measure_logp_agreement,
+)
 from preftune.sampling.samples import Sample
-from preftune.sampling.sampling import Sampling
-from preftune.sampling.vllm import VllmServer, request_seed
+from preftune.sampling.sampling import SamplingParams
+from preftune.sampling.vllm import VllmSampler, derive_request_seed
 from tests import tiny
 from tests.sampling import fake_vllm
 from tests.sampling.fake_vllm import Fake, hashed, log_softmax, processed
@@ -33,7 +39,7 @@ from tests.waiting import NEVER
 
 ENDS = frozenset({0, 1, 2})
 PROMPTS = [[3, 4, 5], [6], [7, 8, 9, 10, 11], [3, 4]]
-PLAIN, SHAPED = Sampling(12), Sampling(12, 0.7, 0.9, 9, 0.02, 1.3)
+PLAIN, SHAPED = SamplingParams(12), SamplingParams(12, 0.7, 0.9, 9, 0.02, 1.3)
 
 
 @pytest.fixture
@@ -42,11 +48,13 @@ def fake() -> Iterator[Fake]:
         yield server
 
 
-def client(fake: Fake, **changes: Any) -> VllmServer:
-    return VllmServer(VllmConfig(urls=(fake.url,), **changes), "m", ENDS, fake_vllm.text, compute=torch.float32)
+def client(fake: Fake, **changes: Any) -> VllmSampler:
+    return VllmSampler(VllmConfig(urls=(fake.url,), **changes), "m", ENDS, fake_vllm.text, compute=torch.float32)
 
 
-def drawn(server: VllmServer, sampling: Sampling = PLAIN, n: Any = 3, **options: Any) -> dict[tuple[int, int], Sample]:
+def drawn(
+    server: VllmSampler, sampling: SamplingParams = PLAIN, n: Any = 3, **options: Any
+) -> dict[tuple[int, int], Sample]:
     found = list(server.generate(PROMPTS, n, sampling, 5, **options))
     assert len(found) == len({(s.prompt, s.number) for s in found}), "none twice"
     return {(s.prompt, s.number): s for s in found}
@@ -59,9 +67,9 @@ def same(a: dict[tuple[int, int], Sample], b: dict[tuple[int, int], Sample]) -> 
 
 
 @pytest.mark.parametrize(
-    "sampling", [Sampling(12), SHAPED, Sampling(12, 0.0), Sampling(12, 0.0, repetition_penalty=1.5)]
+    "sampling", [SamplingParams(12), SHAPED, SamplingParams(12, 0.0), SamplingParams(12, 0.0, repetition_penalty=1.5)]
 )
-def test_a_sample_is_what_the_server_drew_with_both_log_probabilities(fake: Fake, sampling: Sampling) -> None:
+def test_a_sample_is_what_the_server_drew_with_both_log_probabilities(fake: Fake, sampling: SamplingParams) -> None:
     found = drawn(client(fake), sampling)
     assert found.keys() == {(i, k) for i in range(4) for k in range(3)}
     shape = {"temperature": sampling.temperature, "repetition_penalty": sampling.repetition_penalty}
@@ -106,7 +114,7 @@ def test_a_response_depends_on_seed_prompt_and_number_alone(fake: Fake) -> None:
     whole = drawn(client(fake), n=4)
     part = drawn(client(fake, parallel=1), n=[[2], [], [0, 3], [1]])
     assert same(part, {key: whole[key] for key in ((0, 2), (2, 0), (2, 3), (3, 1))})
-    seeds = {request_seed(s, p, k) for s in (0, 1) for p in PROMPTS for k in range(4)}
+    seeds = {derive_request_seed(s, p, k) for s in (0, 1) for p in PROMPTS for k in range(4)}
     assert len(seeds) == 32 and all(0 <= s < 2**63 for s in seeds)
 
 
@@ -123,7 +131,7 @@ def test_a_rollout_s_requests_are_there_at_once(fake: Fake) -> None:
 
 
 def test_a_stop_text_ends_the_text_before_it(fake: Fake) -> None:
-    found = drawn(client(fake), Sampling(30, stop=("q", "hi")), 4)
+    found = drawn(client(fake), SamplingParams(30, stop=("q", "hi")), 4)
     stopped = [one for one in found.values() if one.text_end is not None]
     assert stopped
     for one in stopped:
@@ -133,7 +141,7 @@ def test_a_stop_text_ends_the_text_before_it(fake: Fake) -> None:
 
 def test_the_window_cuts_what_may_be_asked_for(fake: Fake) -> None:
     fake.window = 9
-    found = drawn(client(fake), Sampling(30), 2)
+    found = drawn(client(fake), SamplingParams(30), 2)
     assert max(len(one.ids) for (i, _), one in found.items() if i == 2) == 3, (
         "five tokens of prompt, one place left for reading it again"
     )
@@ -213,7 +221,7 @@ def broken(**changes: Any) -> Any:
     ],
 )
 def test_nonsense_is_one_line(fake: Fake, monkeypatch: pytest.MonkeyPatch, reply: Any, said: str) -> None:
-    monkeypatch.setattr(service, "ATTEMPTS", 3)
+    monkeypatch.setattr(service, "MAX_ATTEMPTS", 3)
     fake.reply = reply
     with pytest.raises(UserError, match=said) as caught:
         drawn(client(fake))
@@ -256,12 +264,12 @@ def test_giving_up_does_not_wait_for_answers(fake: Fake) -> None:
     fake.reply = lambda body, count: time.sleep(NEVER) if count > 6 else None
     got: list[Sample] = []
     start = time.monotonic()
-    for one in client(fake).generate(PROMPTS, 3, Sampling(12), 5, should_stop=lambda: len(got) == 5):
+    for one in client(fake).generate(PROMPTS, 3, SamplingParams(12), 5, should_stop=lambda: len(got) == 5):
         got.append(one)
     assert len(got) == 5 and time.monotonic() - start < NEVER / 2
     assert not [t for t in threading.enumerate() if t.name.startswith("vllm")]
     fake.reply = lambda body, count: time.sleep(NEVER) if count > 30 else None
-    generator = client(fake).generate(PROMPTS, 9, Sampling(12), 5)
+    generator = client(fake).generate(PROMPTS, 9, SamplingParams(12), 5)
     next(generator)
     generator.close()
     assert time.monotonic() - start < NEVER / 2 and not [t for t in threading.enumerate() if t.name.startswith("vllm")]
@@ -277,7 +285,7 @@ def test_a_server_with_raw_log_probabilities_is_refused_where_that_is_wrong(fake
 def test_a_temperature_that_vllm_would_change_is_refused(fake: Fake) -> None:
     for temperature in (0.001, 2.5):
         with pytest.raises(UserError, match=r"temperatures of 0 and from 0.01 to 2, not"):
-            drawn(client(fake), Sampling(12, temperature))
+            drawn(client(fake), SamplingParams(12, temperature))
         with pytest.raises(ValueError, match=r"from 0.01 to 2, not"):
             RolloutConfig.model_validate({"engine": "vllm", "temperature": (1.0, temperature)})
     assert RolloutConfig.model_validate({"temperature": 2.5}).temperature == 2.5
@@ -300,7 +308,7 @@ def test_a_cache_that_is_still_in_use_is_emptied_a_moment_later(
         one.serve("folder")
     assert not answers and seen == ["images"]
     fake.routes["/reset_prefix_cache"] = lambda body: (200, {"success": False})
-    monkeypatch.setattr(service, "RESETS", 2)
+    monkeypatch.setattr(service, "MAX_CACHE_RESETS", 2)
     with pytest.raises(UserError, match="old weights" if nccl else "does not take new weights"):
         one.receive({}, torch.float32) if nccl else one.serve("folder")
 
@@ -319,7 +327,7 @@ def test_a_cache_that_is_still_in_use_is_emptied_a_moment_later(
 )
 def test_settings_that_cannot_be_are_refused(given: dict[str, Any], said: str) -> None:
     with pytest.raises(UserError, match=said):
-        configfile.load(VllmConfig, None, base=given)
+        configfile.load_config(VllmConfig, None, base=given)
 
 
 # --- the same weights on both sides -------------------------------------------------------------------------------------------
@@ -327,7 +335,7 @@ def test_settings_that_cannot_be_are_refused(given: dict[str, Any], said: str) -
 
 def test_agreement_in_numbers() -> None:
     """By hand: d = (ln 2, -ln 2): mean |d| = ln 2; k3 = ((2 - 1 - ln 2) + (1/2 - 1 + ln 2)) / 2 = 1/4."""
-    found = Agreement.of([-1.0, -2.0], [-1 + np.log(2), -2 - np.log(2)])
+    found = LogpAgreement.of([-1.0, -2.0], [-1 + np.log(2), -2 - np.log(2)])
     assert (found.tokens, found.mean, found.most, found.k3) == (
         2,
         pytest.approx(np.log(2)),
@@ -335,24 +343,24 @@ def test_agreement_in_numbers() -> None:
         pytest.approx(0.25),
     )
     rng = np.random.default_rng(0)
-    assert all(Agreement.of(rng.normal(size=9), rng.normal(size=9)).k3 >= 0 for _ in range(100))
-    assert "same model" in summary(found, torch.bfloat16) and "same model" not in summary(
-        Agreement.of([0.0], [0.1]), torch.bfloat16
+    assert all(LogpAgreement.of(rng.normal(size=9), rng.normal(size=9)).k3 >= 0 for _ in range(100))
+    assert "same model" in describe_agreement(found, torch.bfloat16) and "same model" not in describe_agreement(
+        LogpAgreement.of([0.0], [0.1]), torch.bfloat16
     )
 
 
 def test_k3_estimates_the_divergence() -> None:
     p, q = (log_softmax(hashed([k])) for k in (1, 2))
     tokens = np.random.default_rng(0).choice(len(p), 400_000, p=np.exp(p))
-    assert Agreement.of(p[tokens], q[tokens]).k3 == pytest.approx(float((np.exp(p) * (p - q)).sum()), rel=0.05)
+    assert LogpAgreement.of(p[tokens], q[tokens]).k3 == pytest.approx(float((np.exp(p) * (p - q)).sum()), rel=0.05)
 
 
 @pytest.fixture(scope="module")
 def trained() -> tuple[LanguageModel, ChatTokenizer]:
-    from preftune.models.attention import NAME
+    from preftune.models.attention import PACKED_ATTENTION_NAME
 
     inner = tiny.model(scale=1.5)
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     return LanguageModel(inner), ChatTokenizer(tiny.tokenizer())
 
 
@@ -376,11 +384,11 @@ def test_new_weights_arrive_and_a_large_step_shows(fake: Fake, trained: Any, tmp
     served, server = Served(fake, plain(model)), client(fake)
     assert server.push(model, tokenizer, tmp_path).most < 1e-4
     for seed, size in enumerate((0.3, 1e-3, 0.3)):
-        server.prove(model, tokenizer)
+        server.verify_weights(model, tokenizer)
         stepped(model, size, seed)
         if size > 0.1:
             with pytest.raises(UserError, match="does not serve the new weights"):
-                server.prove(model, tokenizer)
+                server.verify_weights(model, tokenizer)
         assert server.push(model, tokenizer, tmp_path).most < 1e-4
     assert len(set(served.folders)) == 2 and len(list(tmp_path.iterdir())) == 1, (
         "the folder before is removed, the one served never written"
@@ -407,14 +415,14 @@ def test_the_proof_is_read_in_fp32_whatever_the_training_rounds_to(
     lora: bool, fake: Fake, trained: Any, tmp_path: Path
 ) -> None:
     """A server without rounding agrees to 1e-4 with a policy that trains in bf16, and whose own numbers there are far off."""
-    from preftune.models.lora import Adapter
+    from preftune.models.lora import LoraAdapter
 
     _, tokenizer = trained
     model = LanguageModel(tiny.model(scale=1.5), packed=False, compute=torch.bfloat16)
     Served(fake, plain(model))
     server = client(fake)
     if lora:
-        Adapter(model.hf, rank=2, alpha=4, dropout=0.0, targets="all-linear")
+        LoraAdapter(model.hf, rank=2, alpha=4, dropout=0.0, targets="all-linear")
     for seed in range(3):
         stepped(model, 0.05, seed)
         if lora:
@@ -424,9 +432,9 @@ def test_the_proof_is_read_in_fp32_whatever_the_training_rounds_to(
                         parameter += 0.02 * torch.randn(parameter.shape, generator=torch.Generator().manual_seed(seed))
         assert server.push(model, tokenizer, tmp_path).most < 1e-4
     first, *rest = tokenizer.encode_prompt("The same text again")
-    (rounded,) = response_logps(model, [[first]], [rest])
+    (rounded,) = compute_response_logps(model, [[first]], [rest])
     model.backbone.compute = torch.float32
-    (exact,) = response_logps(model, [[first]], [rest])
+    (exact,) = compute_response_logps(model, [[first]], [rest])
     assert np.abs(rounded - exact).max() > 1e-3, "and it goes on in bf16 afterwards"
 
 
@@ -439,7 +447,7 @@ def test_noise_raises_no_alarm_and_weights_that_came_in_part_do(
     for seed in range(200):
         rng = np.random.default_rng(seed)
         draw = lambda scale: scale * rng.normal(size=53)  # noqa: B023
-        arrivals, old = ServedWeights(compute), draw(1.0) - 3
+        arrivals, old = WeightSyncChecker(compute), draw(1.0) - 3
         arrivals.check(old + draw(noise), old)
         new = old + draw(size)
         try:
@@ -462,7 +470,7 @@ def test_a_small_step_in_bf16_is_told_from_weights_that_stay() -> None:
     for seed, along in itertools.product(range(50), (-1.0, 0.0, 1.0, 2.0)):
         rng = np.random.default_rng(seed)
         old, step, rounding = rng.normal(size=53) - 3, 0.04 * rng.normal(size=53), 0.07 * rng.normal(size=(2, 53))
-        arrivals = ServedWeights(torch.bfloat16)
+        arrivals = WeightSyncChecker(torch.bfloat16)
         arrivals.check(old + rounding[0], old)
         with pytest.raises(UserError, match="does not serve the new weights"):
             arrivals.check(old + rounding[0], old + step)
@@ -497,16 +505,16 @@ def test_a_server_started_again_elsewhere_is_given_the_weights_again(fake: Fake,
     fake.well = Away()  # type: ignore[assignment]
     fake.reply = lambda body, count: (503, b"") if count <= 4 else None
     served.inner.load_state_dict(first)  # what it is started with
-    found = list(server.generate([tokenizer.encode_prompt("Hello")], 4, Sampling(6), 1))
+    found = list(server.generate([tokenizer.encode_prompt("Hello")], 4, SamplingParams(6), 1))
     assert len(served.folders) > told
-    assert agreement(model, [(tokenizer.encode_prompt("Hello"), one) for one in found]).most < 1e-4
+    assert measure_logp_agreement(model, [(tokenizer.encode_prompt("Hello"), one) for one in found]).most < 1e-4
 
 
 def test_response_logps_are_those_of_a_plain_pass(trained: Any) -> None:
     model, _ = trained
     rng = np.random.default_rng(0)
     prompts, responses = ([rng.integers(7, 320, size).tolist() for size in sizes] for sizes in ((5, 1, 30), (3, 9, 1)))
-    found = response_logps(model, prompts, responses)
+    found = compute_response_logps(model, prompts, responses)
     plain = tiny.model(scale=1.5)
     for prompt, response, mine in zip(prompts, responses, found, strict=True):
         with torch.no_grad():

@@ -23,10 +23,10 @@ from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
 from preftune.sampling import transfer
-from preftune.sampling.agreement import agreement
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling, penalise
-from preftune.sampling.vllm import VllmServer
+from preftune.sampling.agreement import measure_logp_agreement
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams, apply_repetition_penalty
+from preftune.sampling.vllm import VllmSampler
 from tests import tiny, tiny_images
 from tests.sampling import shared_file
 from tests.sampling.gloo_group import GlooGroup
@@ -43,7 +43,7 @@ NOISE = {torch.float32: 1e-4, torch.bfloat16: 0.1}
 @pytest.fixture(scope="module", params=[torch.float32, torch.bfloat16], ids=["fp32", "bf16"])
 def sides(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """A server, the model and tokenizer that it serves, prompts, and what was said."""
-    source = load.locate("smollm2")
+    source = load.locate_model("smollm2")
     tokenizer, model = load.load_tokenizer(source), LanguageModel(load.load_causal_lm(source), compute=request.param)
     folder = tmp_path_factory.mktemp("model") / "smollm2"
     save_model(model, tokenizer, folder)
@@ -51,7 +51,7 @@ def sides(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
     prompts = [ids for e in found if len(ids := tokenizer.encode_prompt(e.prompt)) <= 200][:6]
     said: list[str] = []
     config = VllmConfig(python=PYTHON, arguments=("--max-model-len", "1024"))
-    with VllmServer(
+    with VllmSampler(
         config, str(folder), tokenizer.turn_ends, tokenizer.decode, compute=request.param, say=said.append
     ) as server:
         yield server, model, tokenizer, prompts, said
@@ -65,14 +65,14 @@ def test_log_probabilities_are_the_trainer_s(sides: Any) -> None:
     server, model, tokenizer, prompts, _ = sides
     noise = NOISE[model.backbone.compute]
     for sampling in (
-        Sampling(24),
-        Sampling(24, 0.7, 0.9, 50, 0.0, 1.1),
-        Sampling(24, 0.0),
-        Sampling(48, 0.6, stop=("the", "\n")),
+        SamplingParams(24),
+        SamplingParams(24, 0.7, 0.9, 50, 0.0, 1.1),
+        SamplingParams(24, 0.0),
+        SamplingParams(48, 0.6, stop=("the", "\n")),
     ):
         found = list(server.generate(prompts, 2, sampling, 3))
         assert len(found) == 12
-        agreed = agreement(model, paired(prompts, found))
+        agreed = measure_logp_agreement(model, paired(prompts, found))
         print(f"\n{sampling}: {agreed}")
         assert agreed.mean < noise and agreed.k3 < noise
         for one in found:
@@ -91,7 +91,7 @@ def test_log_probabilities_are_the_trainer_s(sides: Any) -> None:
 
 def test_the_shaped_distribution_is_ours(sides: Any) -> None:
     server, model, _, prompts, _ = sides
-    sampling = Sampling(24, 0.7, 0.9, 50, 0.0, 1.1)
+    sampling = SamplingParams(24, 0.7, 0.9, 50, 0.0, 1.1)
     (one,) = server.generate(prompts[:1], 1, sampling, 3)
     model.backbone.use_packed(False)
     with torch.no_grad(), model.backbone.precision():
@@ -102,7 +102,7 @@ def test_the_shaped_distribution_is_ours(sides: Any) -> None:
         before, row = [*prompts[0], *one.ids[:k]], logits[len(prompts[0]) + k - 1][None]
         seen = torch.zeros_like(row, dtype=torch.bool)
         seen[0, torch.tensor(before)] = True
-        values, ids = (penalise(row, seen, 1.1) / 0.7).topk(50)
+        values, ids = (apply_repetition_penalty(row, seen, 1.1) / 0.7).topk(50)
         share = values.softmax(1)
         told = values.masked_fill(share.cumsum(1) - share >= 0.9, -torch.inf).log_softmax(1)[ids == token]
         worst = max(worst, abs(float(told[0]) - float(one.drawn_logp[k])) if len(told) else np.inf)
@@ -114,9 +114,9 @@ def test_greedy_is_ours(sides: Any) -> None:
     server, model, tokenizer, prompts, _ = sides
     if model.backbone.compute != torch.float32:
         pytest.skip("in bf16 rounding decides between likely tokens")
-    theirs = {s.prompt: s.ids for s in server.generate(prompts, 1, Sampling(24, 0.0))}
+    theirs = {s.prompt: s.ids for s in server.generate(prompts, 1, SamplingParams(24, 0.0))}
     assert theirs == {
-        s.prompt: s.ids for s in Engine(model, tokenizer.turn_ends).generate(prompts, 1, Sampling(24, 0.0))
+        s.prompt: s.ids for s in LocalEngine(model, tokenizer.turn_ends).generate(prompts, 1, SamplingParams(24, 0.0))
     }
 
 
@@ -124,18 +124,18 @@ def test_more_prompts_than_a_batch_holds(sides: Any) -> None:
     """On a CPU vLLM 0.32 dies when it reads a part of a prompt that has a seed."""
     server, _, _, _, said = sides
     long = [[*range(100 + i, 400 + i)] for i in range(64)]
-    assert len(list(server.generate(long, 1, Sampling(4), 3))) == 64 and said == []
+    assert len(list(server.generate(long, 1, SamplingParams(4), 3))) == 64 and said == []
 
 
 def test_a_server_that_is_killed_loses_nothing(sides: Any) -> None:
     server, model, _, prompts, said = sides
     found = []
-    for one in server.generate(prompts, 4, Sampling(24), 5):
+    for one in server.generate(prompts, 4, SamplingParams(24), 5):
         found.append(one)
         if len(found) == 5:
             os.killpg(server.services[0].child._process.pid, signal.SIGKILL)
     assert len({(s.prompt, s.number) for s in found}) == len(found) == 24 and "it is started again" in said[-1]
-    assert agreement(model, paired(prompts, found)).mean < NOISE[model.backbone.compute]
+    assert measure_logp_agreement(model, paired(prompts, found)).mean < NOISE[model.backbone.compute]
 
 
 def test_new_weights_arrive_and_old_ones_would_be_noticed(sides: Any, tmp_path: Path) -> None:
@@ -150,17 +150,20 @@ def test_new_weights_arrive_and_old_ones_would_be_noticed(sides: Any, tmp_path: 
                 parameter += size * parameter.std() * torch.randn(parameter.shape, generator=generator)
         if size == 0.1:
             with pytest.raises(UserError, match="does not serve the new weights"):
-                server.prove(model, tokenizer)
+                server.verify_weights(model, tokenizer)
         agreed = server.push(model, tokenizer, tmp_path)
         print(f"\nafter a step of {size}: {agreed}")
         assert agreed.mean < noise
-        assert agreement(model, paired(prompts, server.generate(prompts, 1, Sampling(12), 3))).mean < noise, (
-            "no old key or value is left"
-        )
+        assert (
+            measure_logp_agreement(model, paired(prompts, server.generate(prompts, 1, SamplingParams(12), 3))).mean
+            < noise
+        ), "no old key or value is left"
     assert said == [], "none of it needed a new start"
     os.killpg(server.services[0].child._process.pid, signal.SIGKILL)
-    found = list(server.generate(prompts, 1, Sampling(12), 9))
-    assert agreement(model, paired(prompts, found)).mean < noise, "started again, it has the newest weights"
+    found = list(server.generate(prompts, 1, SamplingParams(12), 9))
+    assert measure_logp_agreement(model, paired(prompts, found)).mean < noise, (
+        "started again, it has the newest weights"
+    )
 
 
 def test_small_steps_of_training_raise_no_alarm(sides: Any, tmp_path: Path) -> None:
@@ -173,7 +176,7 @@ def test_small_steps_of_training_raise_no_alarm(sides: Any, tmp_path: Path) -> N
         model(collate([tiny.record(20, (40,), seed=seed)])).mean().neg().backward()
         optimizer.step()
         with pytest.raises(UserError, match="does not serve the new weights"):
-            server.prove(model, tokenizer)
+            server.verify_weights(model, tokenizer)
         server.push(model, tokenizer, tmp_path)
 
 
@@ -184,30 +187,35 @@ def test_weights_arrive_without_a_file(weights: str, tmp_path: Path, monkeypatch
     The model's words and language head are one tensor or two.
     """
     monkeypatch.setattr(transfer, "NcclGroup", GlooGroup)
-    monkeypatch.setattr(transfer, "shared_memory", shared_file.shared_memory)
+    monkeypatch.setattr(transfer, "allocate_ipc_buffer", shared_file.shared_memory)
     theirs = Path(__file__).with_name("gloo_engine.py").read_text() if weights == "nccl" else shared_file.IN_WORKER
     for tied in (False, True):
         folder = tmp_path / f"tied-{tied}"
         tiny.save(folder, scale=2.0, tie_word_embeddings=tied, hidden_size=128, head_dim=32)
-        source = load.locate(str(folder))
+        source = load.locate_model(str(folder))
         tokenizer, model = (
             load.load_tokenizer(source),
             LanguageModel(load.load_causal_lm(source), compute=torch.float32),
         )
         arguments = ("--weight-transfer-config", '{"backend": "gloo"}') if weights == "nccl" else ()
         config = VllmConfig.model_validate({"python": PYTHON, "weights": weights, "arguments": arguments})
-        server = VllmServer(config, str(folder), tokenizer.turn_ends, tokenizer.decode, compute=torch.float32)
+        server = VllmSampler(config, str(folder), tokenizer.turn_ends, tokenizer.decode, compute=torch.float32)
         worker = server.services[0].child.modules / "preftune_worker.py"  # type: ignore[union-attr]
         worker.write_text(worker.read_text() + theirs)
         with server:
             for _ in range(3):
                 assert server.push(model, tokenizer).mean < 1e-4
-                assert agreement(model, paired([[5, 6]], server.generate([[5, 6]], 4, Sampling(12), 3))).mean < 1e-4
+                assert (
+                    measure_logp_agreement(
+                        model, paired([[5, 6]], server.generate([[5, 6]], 4, SamplingParams(12), 3))
+                    ).mean
+                    < 1e-4
+                )
                 with torch.no_grad():
                     for parameter in model.hf.parameters():
                         parameter += 0.1 * parameter.std() * torch.randn(parameter.shape)
             with pytest.raises(UserError, match="does not serve the new weights"):
-                server.prove(model, tokenizer)
+                server.verify_weights(model, tokenizer)
 
 
 def test_images_are_read_alike_also_by_new_weights(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -218,17 +226,22 @@ def test_images_are_read_alike_also_by_new_weights(tmp_path: Path, monkeypatch: 
     )  # vLLM 0.32 knows the weights that read images by the names of older models
     named = {name.replace("vision_tower.", "vision_tower.vision_model."): tensor for name, tensor in weights.items()}
     save_file(named, folder / "model.safetensors", {"format": "pt"})
-    tokenizer, model = load.load_tokenizer(load.locate(str(folder))), open_policy(str(folder), compute=torch.float32)
+    tokenizer, model = (
+        load.load_tokenizer(load.locate_model(str(folder))),
+        open_policy(str(folder), compute=torch.float32),
+    )
     files = [tiny_images.picture(tmp_path / f"{colour}.png", colour) for colour in ("red", "blue")]
     prompts = [tokenizer.encode_prompt([Message("user", "Hi<image>!", {"images": [file]})]) for file in files]
-    with VllmServer(
+    with VllmSampler(
         VllmConfig(python=PYTHON), str(folder), tokenizer.turn_ends, tokenizer.decode, compute=torch.float32
     ) as server:
         for _ in range(2):
-            samples = list(server.generate(prompts, 3, Sampling(12), 3))
-            assert len(samples) == 6 and agreement(model, paired(prompts, samples)).mean < 1e-4
+            samples = list(server.generate(prompts, 3, SamplingParams(12), 3))
+            assert len(samples) == 6 and measure_logp_agreement(model, paired(prompts, samples)).mean < 1e-4
             with torch.no_grad():
                 for parameter in model.hf.parameters():
                     parameter += 0.1 * parameter.std() * torch.randn(parameter.shape)
-            assert agreement(model, paired(prompts, samples)).mean > 1e-3, "the old weights would be noticed"
+            assert measure_logp_agreement(model, paired(prompts, samples)).mean > 1e-3, (
+                "the old weights would be noticed"
+            )
             server.push(model, tokenizer, tmp_path)

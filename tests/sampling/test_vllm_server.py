@@ -19,9 +19,9 @@ from preftune.errors import UserError
 from preftune.models.policy import LanguageModel
 from preftune.sampling import launch
 from preftune.sampling.samples import Sample
-from preftune.sampling.sampling import Sampling
-from preftune.sampling.server import Child
-from preftune.sampling.vllm import VllmServer
+from preftune.sampling.sampling import SamplingParams
+from preftune.sampling.server import VllmProcess
+from preftune.sampling.vllm import VllmSampler
 from tests import tiny
 from tests.sampling import fake_vllm
 from tests.waiting import NEVER, wait
@@ -46,15 +46,15 @@ def model(tmp_path: Path) -> Path:
     return folder
 
 
-def server(python: str, model: Path, said: list[str] | None = None, plan: Any = None, **changes: Any) -> VllmServer:
+def server(python: str, model: Path, said: list[str] | None = None, plan: Any = None, **changes: Any) -> VllmSampler:
     (model / "fake.json").write_text(json.dumps(plan or {}))
     config = VllmConfig(python=python, **changes)
     say = [].append if said is None else said.append
-    return VllmServer(config, str(model), ENDS, fake_vllm.text, compute=torch.float32, cache_bytes=3 * 2**30, say=say)
+    return VllmSampler(config, str(model), ENDS, fake_vllm.text, compute=torch.float32, cache_bytes=3 * 2**30, say=say)
 
 
-def drawn(one: VllmServer) -> dict[tuple[int, int], Sample]:
-    found = list(one.generate(PROMPTS, 4, Sampling(12), 5))
+def drawn(one: VllmSampler) -> dict[tuple[int, int], Sample]:
+    found = list(one.generate(PROMPTS, 4, SamplingParams(12), 5))
     assert len(found) == len({(s.prompt, s.number) for s in found})
     return {(s.prompt, s.number): s for s in found}
 
@@ -120,9 +120,9 @@ LOGS = {
 
 @pytest.mark.parametrize("reason", LOGS)
 def test_its_last_words_are_the_reason_not_what_followed(reason: str, python: str) -> None:
-    child = Child(VllmConfig(python=python), "float32", 1)
+    child = VllmProcess(VllmConfig(python=python), "float32", 1)
     child.log.write_text(LOGS[reason])
-    assert child.last_words().startswith(reason)
+    assert child.read_exit_reason().startswith(reason)
     child.close()
 
 
@@ -138,7 +138,7 @@ def test_it_dies_and_nothing_is_lost_or_doubled(python: str, model: Path, whole:
 def test_one_that_dies_with_weights_of_no_file_does_not_go_on_with_older_ones(
     python: str, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("preftune.sampling.service.WithinGpu", lambda *_: SimpleNamespace(send=lambda *_: None))
+    monkeypatch.setattr("preftune.sampling.service.IpcWeightSender", lambda *_: SimpleNamespace(send=lambda *_: None))
     with server(python, model, weights="ipc") as one:
         one.services[0].receive({}, torch.float32)
         assert len(drawn(one)) == 16
@@ -151,7 +151,7 @@ def test_one_that_dies_with_weights_of_no_file_does_not_go_on_with_older_ones(
 def test_one_that_dies_with_weights_of_no_file_gets_them_in_files(
     python: str, model: Path, whole: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("preftune.sampling.service.WithinGpu", lambda *_: SimpleNamespace(send=lambda *_: None))
+    monkeypatch.setattr("preftune.sampling.service.IpcWeightSender", lambda *_: SimpleNamespace(send=lambda *_: None))
     written = model / "written"
     written.mkdir()
     (written / "fake.json").write_text("{}")
@@ -210,10 +210,10 @@ def test_a_python_without_vllm_is_said_at_once(model: Path) -> None:
 
 def test_leaving_while_it_starts(python: str, model: Path) -> None:
     with server(python, model) as one:
-        assert list(one.generate(PROMPTS, 4, Sampling(12), 5, should_stop=lambda: True)) == []
+        assert list(one.generate(PROMPTS, 4, SamplingParams(12), 5, should_stop=lambda: True)) == []
 
 
-@pytest.mark.parametrize("said", [b"", launch.KEEP])
+@pytest.mark.parametrize("said", [b"", launch.KEEP_FOLDER])
 def test_the_folder_goes_with_an_owner_that_left_without_a_word(tmp_path: Path, said: bytes) -> None:
     """However soon after the pipe closes the command ends: of a killed owner the pipe closes before the system calls it dead."""
     folder = tmp_path / "folder"

@@ -51,11 +51,11 @@ def command(method: str, model: Path, output: Path, *words: str) -> list[str]:
 def train(words: list[str]) -> int:
     """The command in this process, without the report after it; 0, or whatever it raises."""
     from preftune.cli.console import progress_console
-    from preftune.cli.words import resolve
+    from preftune.cli.words import resolve_arguments
     from preftune.training import prepared
 
-    name, config = resolve(words)
-    prepared.train(name, config, progress_console())
+    name, config = resolve_arguments(words)
+    prepared.train_run(name, config, progress_console())
     return 0
 
 

@@ -12,8 +12,8 @@ from rich.console import Console
 from preftune.config import file as configfile
 from preftune.config.run import RunConfig
 from preftune.errors import UserError
-from preftune.methods import find
-from preftune.runs.begun import MAY_CHANGE, as_begun, as_today, given
+from preftune.methods import find_method
+from preftune.runs.begun import MUTABLE_ON_RESUME, list_explicit_settings, migrate_manifest, restore_original_settings
 from preftune.runs.directory import RunDirectory
 from preftune.runs.manifest import RunManifest, RunSession
 
@@ -21,12 +21,12 @@ GOOD = ("model=m", "data=d.jsonl")
 
 
 def config(folder: Path, *words: str, method: str = "sft") -> RunConfig:
-    return configfile.load(find(method).config, None, [*GOOD, f"output={folder}", *words])
+    return configfile.load_config(find_method(method).config, None, [*GOOD, f"output={folder}", *words])
 
 
 def manifest(one: RunConfig, **changed: Any) -> RunManifest:
     return RunManifest.begin(
-        "sft", one.model_dump(mode="json"), given=given(one), data={}, session=RunSession.begin([], 1)
+        "sft", one.model_dump(mode="json"), given=list_explicit_settings(one), data={}, session=RunSession.begin([], 1)
     ).model_copy(update=changed)
 
 
@@ -42,10 +42,10 @@ def began(
 
 def goes_on(folder: Path, *words: str) -> RunConfig:
     """The config with which this command continues the run. Raises UserError if it may not."""
-    one = as_begun(config(folder, *words), Console(file=io.StringIO()))
+    one = restore_original_settings(config(folder, *words), Console(file=io.StringIO()))
     with RunDirectory(folder) as directory:
         decision = directory.decide_resume(
-            manifest(one), "auto", may_change=MAY_CHANGE, as_today=lambda run: as_today(type(one), run)
+            manifest(one), "auto", may_change=MUTABLE_ON_RESUME, as_today=lambda run: migrate_manifest(type(one), run)
         )
     assert decision != "fresh"
     return one
@@ -88,6 +88,6 @@ def test_a_run_that_does_not_say_what_was_given_keeps_all_that_is_left_out(tmp_p
 def test_another_run_is_left_alone(tmp_path: Path) -> None:
     began(tmp_path, "lr=0.5", old=True)
     again = config(tmp_path, "restart=true")
-    assert as_begun(again, Console(file=io.StringIO())) is again
+    assert restore_original_settings(again, Console(file=io.StringIO())) is again
     elsewhere = config(tmp_path / "new")
-    assert as_begun(elsewhere, Console(file=io.StringIO())) is elsewhere
+    assert restore_original_settings(elsewhere, Console(file=io.StringIO())) is elsewhere

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from preftune.cli.main import run
-from preftune.runs.checkpoint import load_latest, saved_steps
+from preftune.runs.checkpoint import load_latest_checkpoint, saved_steps
 from preftune.runs.manifest import read_manifest
 from tests.training import runs
 from tests.training.runs import command
@@ -140,7 +140,7 @@ def test_a_full_disk_loses_nothing_and_the_run_goes_on_when_there_is_room(
     )
     assert "Traceback" not in log.read_text()
     assert read_manifest(tmp_path / "run").status == "failed"  # type: ignore[union-attr]
-    found = load_latest(tmp_path / "run" / "checkpoints")
+    found = load_latest_checkpoint(tmp_path / "run" / "checkpoints")
     assert (found.step if found else None) == (2 if where == "checkpoint" else None)
     assert not any(path.name.startswith(".tmp") for path in (tmp_path / "run").rglob("*"))
     assert runs.run(words, log) == 0, log.read_text()

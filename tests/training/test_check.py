@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 import torch
 
-from preftune.cli.main import resolve, run
+from preftune.cli.main import resolve_arguments, run
 from preftune.methods import METHODS
 from preftune.runs.distributed import Processes
 from preftune.training import check
-from preftune.training.setup import Setup, set_up
+from preftune.training.setup import OfflineSetup, set_up_run
 from tests import tiny
 from tests.training.runs import LORA, NEEDS_RATINGS, command
 
@@ -30,13 +30,13 @@ NAMES = [
 ]
 
 
-def setup_of(method: str, model: Path, *words: str) -> Setup:
-    name, config = resolve(command(method, model, Path("unused"), *words))
-    return set_up(METHODS[name], config, Processes(torch.device("cpu")))
+def setup_of(method: str, model: Path, *words: str) -> OfflineSetup:
+    name, config = resolve_arguments(command(method, model, Path("unused"), *words))
+    return set_up_run(METHODS[name], config, Processes(torch.device("cpu")))
 
 
-def line(setup: Setup, name: str) -> check.Line:
-    return next(one for one in check.checks(setup, everything=True) if one.name == name)
+def line(setup: OfflineSetup, name: str) -> check.CheckResult:
+    return next(one for one in check.run_checks(setup, everything=True) if one.name == name)
 
 
 @pytest.mark.few(6)
@@ -66,7 +66,7 @@ def test_every_architecture_passes_the_layout_line(tmp_path: Path) -> None:
         assert "differ by" in line(setup, "packed = padded").detail
 
 
-def planted(setup: Setup, **changes: Any) -> Setup:
+def planted(setup: OfflineSetup, **changes: Any) -> OfflineSetup:
     """The setup with its second record changed."""
     setup.train.tokenized[1] = dataclasses.replace(setup.train.tokenized[1], **changes)
     return setup
@@ -103,7 +103,7 @@ def test_a_response_that_decodes_to_another_text_fails_by_record(tiny_llama: Pat
 def test_a_record_without_loss_fails_by_record(tiny_llama: Path) -> None:
     setup = setup_of("sft", tiny_llama)
     some = planted(setup, responses=(np.zeros(0, dtype=np.int64),)).train.tokenized
-    found = check._loss_carried(some)
+    found = check._check_loss_tokens(some)
     assert not found.passed and found.detail == f"{some[1].where}: no token carries loss"
 
 
@@ -150,7 +150,7 @@ def test_memory_that_does_not_suffice_fails_with_the_size(
         raise error
 
     monkeypatch.setattr(setup.learner, "loss", full)
-    found = check._longest_fits(setup)
+    found = check._check_longest_microbatch(setup)
     assert not found.passed and "160 tokens" in found.detail and str(error)[:10] in found.detail
     assert all(p.grad is None for p in setup.learner.parameters.values())
 
@@ -158,7 +158,7 @@ def test_memory_that_does_not_suffice_fails_with_the_size(
 def test_a_failing_line_is_exit_code_2_and_stops_a_run(
     tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(check, "layout_gap", lambda model, tokenized: 0.25)
+    monkeypatch.setattr(check, "measure_packed_state_error", lambda model, tokenized: 0.25)
     words = command("dpo", tiny_llama, tmp_path / "run")
     assert run(["check", *words]) == 2
     assert "FAIL  packed = padded: hidden states differ by 2.5e-01" in capfd.readouterr().err

@@ -20,14 +20,14 @@ from preftune.errors import NonFiniteError, UserError
 from preftune.runs import checkpoint, durable
 from preftune.runs.checkpoint import (
     Checkpoint,
-    load,
-    load_latest,
+    get_rng_state,
+    load_checkpoint,
+    load_latest_checkpoint,
     read_state,
-    recover,
-    restore_rng,
-    rng_state,
-    save,
+    recover_checkpoint,
+    save_checkpoint,
     saved_steps,
+    set_rng_state,
     step_path,
 )
 from tests.training.processes import run
@@ -44,7 +44,7 @@ def tensors_of(step: int, size: int = 300) -> dict[str, dict[str, Tensor]]:
 
 
 def save_step(root: Path, step: int, keep: int = 2, protect: tuple[int, ...] = (), size: int = 300) -> Path:
-    return save(root, step, tensors_of(step, size), {"cursor": step * 10}, keep=keep, protect=protect)
+    return save_checkpoint(root, step, tensors_of(step, size), {"cursor": step * 10}, keep=keep, protect=protect)
 
 
 def assert_is_step(found: Checkpoint | None, step: int, size: int = 300) -> None:
@@ -86,8 +86,10 @@ def test_round_trip_of_every_dtype_shape_and_layout(tmp_path: Path) -> None:
         "parameter": torch.nn.Parameter(torch.ones(2)),
         "float8": torch.tensor([0.5, -2.0]).to(torch.float8_e4m3fn),
     }
-    path = save(tmp_path, 3, {"model": model, "optimizer": {}}, {"nested": {"list": [1, 0.1, None, "\u2028"]}}, keep=1)
-    found = load(path)
+    path = save_checkpoint(
+        tmp_path, 3, {"model": model, "optimizer": {}}, {"nested": {"list": [1, 0.1, None, "\u2028"]}}, keep=1
+    )
+    found = load_checkpoint(path)
     assert found.state == {"nested": {"list": [1, 0.1, None, "\u2028"]}}
     read = found.tensors("model")
     assert read.keys() == model.keys()
@@ -116,7 +118,7 @@ def test_no_non_finite_number_enters_a_checkpoint(tmp_path: Path, bad: float, dt
     tensors["optimizer"]["w.exp_avg"] = torch.zeros(10_001, dtype=dtype)
     tensors["optimizer"]["w.exp_avg"][7_777] = bad
     with pytest.raises(NonFiniteError, match=r"optimizer.*w\.exp_avg"):
-        save(tmp_path, 2, tensors, {}, keep=1)
+        save_checkpoint(tmp_path, 2, tensors, {}, keep=1)
     assert visible(tmp_path) == {"step-00000001"}
 
 
@@ -125,7 +127,7 @@ def test_no_non_finite_number_enters_a_checkpoint(tmp_path: Path, bad: float, dt
 )
 def test_state_that_json_would_change_is_refused(tmp_path: Path, state: dict) -> None:
     with pytest.raises((TypeError, ValueError)):
-        save(tmp_path, 1, {}, state, keep=1)
+        save_checkpoint(tmp_path, 1, {}, state, keep=1)
     assert not tmp_path.exists() or not visible(tmp_path)
 
 
@@ -141,11 +143,11 @@ def test_rng_state_survives_json_and_resumes_every_generator() -> None:
         ]
 
     draw()  # leaves half a Gaussian pair waiting in Python's and NumPy's generators
-    state = json.loads(json.dumps(rng_state()))
+    state = json.loads(json.dumps(get_rng_state()))
     expected = draw()
     torch.manual_seed(1), random.seed(1), np.random.seed(1)
     assert draw() != expected
-    restore_rng(state)
+    set_rng_state(state)
     assert draw() == expected
 
 
@@ -165,14 +167,14 @@ def test_a_failed_rotation_does_not_fail_the_save(
     save_step(tmp_path, 1, keep=1)
     monkeypatch.setenv("PREFTUNE_FAILPOINT", "checkpoint.rotating:raise-eio")
     save_step(tmp_path, 2, keep=1)
-    assert_is_step(load_latest(tmp_path), 2)
+    assert_is_step(load_latest_checkpoint(tmp_path), 2)
     assert "could not remove old checkpoints" in caplog.text
 
 
 def test_saving_a_step_again_replaces_it(tmp_path: Path) -> None:
     save_step(tmp_path, 1)
-    save(tmp_path, 1, {"model": {"w": torch.zeros(1)}}, {"second": True}, keep=1)
-    found = load_latest(tmp_path)
+    save_checkpoint(tmp_path, 1, {"model": {"w": torch.zeros(1)}}, {"second": True}, keep=1)
+    found = load_latest_checkpoint(tmp_path)
     assert found and found.state == {"second": True} and found.groups == ("model",)
     assert visible(tmp_path) == {"step-00000001"}
 
@@ -202,8 +204,8 @@ def test_killed_at_every_failpoint_a_whole_checkpoint_remains(tmp_path: Path, mo
         nth = names[: index + 1].count(name)
         assert run(save_step, root, 4, failpoint=f"{name}:kill:{nth}") == -signal.SIGKILL, name
         expected = 4 if index >= names.index("checkpoint.after_rename") else 3
-        assert_is_step(load_latest(root), expected)
-        found = recover(root)
+        assert_is_step(load_latest_checkpoint(root), expected)
+        found = recover_checkpoint(root)
         assert_is_step(found, expected)
         assert found and found.problems == ()
         assert not any(entry.startswith(".") for entry in visible(root)), name
@@ -214,7 +216,7 @@ def test_killed_at_every_failpoint_a_whole_checkpoint_remains(tmp_path: Path, mo
 def test_killed_while_a_step_is_replaced_it_is_put_back(tmp_path: Path) -> None:
     save_step(tmp_path, 1)
     assert run(save_step, tmp_path, 1, failpoint="checkpoint.replacing:kill") == -signal.SIGKILL
-    assert_is_step(recover(tmp_path), 1)
+    assert_is_step(recover_checkpoint(tmp_path), 1)
     assert visible(tmp_path) == {"step-00000001"}
 
 
@@ -222,9 +224,9 @@ def test_the_owner_removes_what_killed_saves_left_and_others_do_not(tmp_path: Pa
     save_step(tmp_path, 1)
     assert run(save_step, tmp_path, 2, failpoint="checkpoint.after_manifest:kill") == -signal.SIGKILL
     assert len(visible(tmp_path)) == 2
-    assert_is_step(load_latest(tmp_path), 1)
+    assert_is_step(load_latest_checkpoint(tmp_path), 1)
     assert len(visible(tmp_path)) == 2
-    assert_is_step(recover(tmp_path), 1)
+    assert_is_step(recover_checkpoint(tmp_path), 1)
     assert visible(tmp_path) == {"step-00000001"}
 
 
@@ -244,7 +246,7 @@ def test_an_error_at_any_failpoint_before_the_rename_leaves_the_old_checkpoints(
             save_step(root, 4, keep=1)
         monkeypatch.delenv("PREFTUNE_FAILPOINT")
         assert visible(root) == {"step-00000001", "step-00000002", "step-00000003"}
-        assert_is_step(load_latest(root), 3)
+        assert_is_step(load_latest_checkpoint(root), 3)
 
 
 def test_an_error_while_replacing_puts_the_old_one_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -259,7 +261,7 @@ def test_an_error_while_replacing_puts_the_old_one_back(tmp_path: Path, monkeypa
     monkeypatch.setattr(checkpoint.os, "rename", rename)
     with pytest.raises(UserError, match=f"{path}.*No space left on device"):
         save_step(tmp_path, 1)
-    assert_is_step(load_latest(tmp_path), 1)
+    assert_is_step(load_latest_checkpoint(tmp_path), 1)
     assert visible(tmp_path) == {"step-00000001"}
 
 
@@ -283,64 +285,64 @@ def test_any_damage_to_the_newest_is_noticed_and_the_one_before_is_used(tmp_path
         path.unlink(missing_ok=True)
         if damage is not None:
             path.write_bytes(damage)
-        found = load_latest(tmp_path)
+        found = load_latest_checkpoint(tmp_path)
         assert_is_step(found, 1)
         assert found and len(found.problems) == 1 and "step-00000002" in found.problems[0]
         assert name in found.problems[0] or name == "manifest.json"
     path.write_bytes(whole)
-    assert_is_step(load_latest(tmp_path), 2)
+    assert_is_step(load_latest_checkpoint(tmp_path), 2)
 
 
 def test_every_byte_of_the_manifest_counts(tmp_path: Path) -> None:
-    path = save(tmp_path, 12, {"model": {"w": torch.ones(1)}}, {}, keep=1) / "manifest.json"
+    path = save_checkpoint(tmp_path, 12, {"model": {"w": torch.ones(1)}}, {}, keep=1) / "manifest.json"
     whole = path.read_bytes()
     for offset in range(len(whole)):
         flip(path, offset, bit=offset % 8)
         with pytest.raises(UserError, match="step-00000012"):
-            load(path.parent)
+            load_checkpoint(path.parent)
         path.write_bytes(whole)
 
 
 def test_files_swapped_between_steps_are_noticed(tmp_path: Path) -> None:
     first, second = save_step(tmp_path, 1), save_step(tmp_path, 2)
     shutil.copy(first / "optimizer.safetensors", second / "optimizer.safetensors")
-    assert_is_step(load_latest(tmp_path), 1)
+    assert_is_step(load_latest_checkpoint(tmp_path), 1)
     shutil.rmtree(second)
     os.rename(first, second)  # a whole directory under another step's name
     with pytest.raises(UserError, match=r"manifest\.json is of step 1"):
-        load(second)
+        load_checkpoint(second)
 
 
 def test_when_all_are_broken_it_says_so_instead_of_starting_afresh(tmp_path: Path) -> None:
     for step in (1, 2):
         flip(save_step(tmp_path, step) / "model.safetensors", 100)
     with pytest.raises(UserError, match=r"no checkpoint can be used.*step-00000002.*altered.*step-00000001.*altered"):
-        load_latest(tmp_path)
+        load_latest_checkpoint(tmp_path)
     assert len(visible(tmp_path)) == 2
 
 
 def test_none_at_all_is_none(tmp_path: Path) -> None:
-    assert load_latest(tmp_path / "absent") is None
-    assert recover(tmp_path / "absent") is None
+    assert load_latest_checkpoint(tmp_path / "absent") is None
+    assert recover_checkpoint(tmp_path / "absent") is None
     (tmp_path / "notes").mkdir()
-    assert load_latest(tmp_path) is None
+    assert load_latest_checkpoint(tmp_path) is None
 
 
 def test_a_missing_path_and_a_newer_format_are_user_errors(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no such directory"):
-        load(tmp_path / "step-00000001")
+        load_checkpoint(tmp_path / "step-00000001")
     path = save_step(tmp_path, 1)
     manifest = json.loads((path / "manifest.json").read_text())
     (path / "manifest.json").write_text(json.dumps({**manifest, "format": 2}))
     with pytest.raises(UserError, match="its format is 2, this preftune reads 1"):
-        load(path)
+        load_checkpoint(path)
 
 
 def test_the_owner_sets_a_broken_newest_aside_so_it_cannot_push_good_ones_out(tmp_path: Path) -> None:
     for step in (2, 4):
         save_step(tmp_path, step)
     flip(step_path(tmp_path, 4) / "model.safetensors", 200)
-    found = recover(tmp_path)
+    found = recover_checkpoint(tmp_path)
     assert_is_step(found, 2)
     assert visible(tmp_path) == {"step-00000002", "broken-step-00000004"}
     save_step(tmp_path, 5, keep=2)
@@ -369,12 +371,12 @@ def test_rotation_and_loading_agree_with_a_plain_model(
     for step in ruined:
         flip(step_path(root, step) / "state.json", 3)
     if good := expected - ruined:
-        found = load_latest(root)
+        found = load_latest_checkpoint(root)
         assert_is_step(found, max(good))
         assert found and len(found.problems) == sum(step > max(good) for step in ruined)
     else:
         with pytest.raises(UserError):
-            load_latest(root)
+            load_latest_checkpoint(root)
 
 
 # ---- the order that makes it survive a power cut
@@ -522,8 +524,8 @@ def test_after_a_power_cut_at_any_moment_a_whole_checkpoint_remains(
 
     def allowed(rebuilt: Path) -> None:
         for path in rebuilt.glob("step-*"):
-            load(path)  # no torn one under a real name, not even an old one that was being removed
-        found = recover(rebuilt)
+            load_checkpoint(path)  # no torn one under a real name, not even an old one that was being removed
+        found = recover_checkpoint(rebuilt)
         assert found and found.step in {3, step} and found.problems == ()
         assert_is_step(found, found.step)
         found_steps.add(found.step)

@@ -15,11 +15,11 @@ import torch
 from safetensors.torch import load_file
 
 from preftune.methods import METHODS
-from preftune.models.attention import NAME
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.runs.distributed import SMALL, Processes
+from preftune.runs.distributed import GRADIENT_BUCKET_THRESHOLD, Processes
 from preftune.runs.manifest import read_manifest
-from preftune.training.learner import Learner, Schedule
+from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference
 from tests import tiny
@@ -120,7 +120,7 @@ def two_worlds() -> None:
         torch.manual_seed(0)
         learner = Learner(method.loss, method.options(), RewardModel(tiny.model()), world, 64)
         learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
-        learner.schedule = Schedule(1e-2, 10)
+        learner.schedule = LearningRateSchedule(1e-2, 10)
         before = {name: p.detach().clone() for name, p in learner.parameters.items()}
         step = learner.step([tiny.record(9, (5, 8), seed=1), tiny.record(4, (7, 9), seed=2)], 0)
         assert not step.taken and not math.isfinite(step.loss), step
@@ -141,12 +141,12 @@ def summed() -> None:
     """Hundreds of small gradients are one message, and each large one is its own. What no process has used gets no gradient."""
     world, sent, send = Processes.join("cpu"), [], torch.distributed.all_reduce
     torch.distributed.all_reduce = lambda tensor, **options: (sent.append(tensor.numel()), send(tensor, **options))[1]
-    large, small = torch.zeros(SMALL + 1), [torch.zeros(n % 7 + 1, 3) for n in range(300)]
+    large, small = torch.zeros(GRADIENT_BUCKET_THRESHOLD + 1), [torch.zeros(n % 7 + 1, 3) for n in range(300)]
     for number, parameter in enumerate([large, *small[1:]]):  # the first small one has no gradient here or there
         parameter.grad = torch.full_like(parameter, number + 1000.0 * world.rank)
     small[1].grad = None if world.rank else small[1].grad
     world.sum_gradients([large, *small])
-    assert sent == [SMALL + 1, 301 + sum(parameter.numel() for parameter in small)]
+    assert sent == [GRADIENT_BUCKET_THRESHOLD + 1, 301 + sum(parameter.numel() for parameter in small)]
     assert small[0].grad is None  # else the optimizer would count a step of it, and shrink it by the weight decay
     expected = [1000.0, 1.0, *(1000.0 + 2 * number for number in range(2, 300))]
     for parameter, value in zip([large, *small[1:]], expected, strict=True):
@@ -186,7 +186,7 @@ def surveyed() -> None:
 def survey_of(world: Processes, budget: int) -> Learner:
     method, models = METHODS["kto"], [tiny.model(seed=seed) for seed in (0, 5)]
     for one in models:
-        one.set_attn_implementation(NAME)
+        one.set_attn_implementation(PACKED_ATTENTION_NAME)
     reference = LiveReference(LanguageModel(models[1]).eval().requires_grad_(False))
     return Learner(method.loss, method.options(), LanguageModel(models[0]), world, budget, reference)
 

@@ -19,13 +19,13 @@ from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import NonFiniteError, UserError
 from preftune.methods import METHODS
-from preftune.models.attention import NAME
-from preftune.models.lora import Adapter
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.runs.distributed import Processes
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import read_metrics
-from preftune.training.learner import Learner, Schedule, Step
+from preftune.training.learner import Learner, LearningRateSchedule, StepResult
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference
 from tests import tiny
@@ -51,26 +51,26 @@ def learner_of(
     """A learner on a tiny model, with its reference where the method has one (another model, so that losses differ from their start)."""
     row = METHODS[method]
     inner = tiny.model()
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     torch.manual_seed(1)
     model = (RewardModel if row.loss.model == "reward" else LanguageModel)(inner)
     if lora:
-        Adapter(inner, rank=4, alpha=8, dropout=0.0, targets="all-linear")
+        LoraAdapter(inner, rank=4, alpha=8, dropout=0.0, targets="all-linear")
     model.backbone.use_packed(packed)
     if saving:
         inner.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False})
     learner = Learner(row.loss, row.options(**options), model, Processes(torch.device("cpu")), budget, clip_norm=1e9)
     if row.reference(row.options()):
         other = tiny.model(seed=5)
-        other.set_attn_implementation(NAME)
+        other.set_attn_implementation(PACKED_ATTENTION_NAME)
         frozen = LanguageModel(other, packed=packed)
         learner.reference = LiveReference(frozen.eval().requires_grad_(False))
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
-    learner.schedule = Schedule(1e-3, 10)
+    learner.schedule = LearningRateSchedule(1e-3, 10)
     return learner
 
 
-def one_step(learner: Learner, tokenized: list[TokenizedRecord]) -> tuple[Step, dict[str, Tensor]]:
+def one_step(learner: Learner, tokenized: list[TokenizedRecord]) -> tuple[StepResult, dict[str, Tensor]]:
     """The step, and the gradients that it gave the optimizer."""
     seen: dict[str, Tensor] = {}
     taken: Callable[[], Any] = learner.optimizer.step
@@ -83,7 +83,7 @@ def one_step(learner: Learner, tokenized: list[TokenizedRecord]) -> tuple[Step, 
     return learner.step(tokenized, 0), seen
 
 
-def assert_same_step(ours: tuple[Step, dict[str, Tensor]], theirs: tuple[Step, dict[str, Tensor]]) -> None:
+def assert_same_step(ours: tuple[StepResult, dict[str, Tensor]], theirs: tuple[StepResult, dict[str, Tensor]]) -> None:
     assert ours[0].loss == pytest.approx(theirs[0].loss, rel=1e-5, abs=1e-6)
     assert ours[0].grad_norm == pytest.approx(theirs[0].grad_norm, rel=1e-4)
     assert ours[0].metrics == pytest.approx(theirs[0].metrics, rel=1e-4, abs=1e-5)
@@ -263,7 +263,7 @@ def test_the_optimizer_is_adamw_at_the_logged_rate() -> None:
     m = {name: torch.zeros_like(p) for name, p in expected.items()}
     v = {name: torch.zeros_like(p) for name, p in expected.items()}
     for t in (1, 2, 3):
-        learner.schedule = Schedule(1e-2 / t, 1, warmup=0)
+        learner.schedule = LearningRateSchedule(1e-2 / t, 1, warmup=0)
         step, gradients = one_step(learner, trees_of("sft"))
         assert step.lr == 1e-2 / t
         for name, gradient in gradients.items():
@@ -382,7 +382,7 @@ def test_the_weights_just_before_step_1_are_those_of_the_file(
     seen: list[dict[str, Tensor]] = []
     step = Learner.step
 
-    def watched(self: Learner, *args: Any) -> Step:
+    def watched(self: Learner, *args: Any) -> StepResult:
         if not seen:
             seen.append(
                 {name.removeprefix("backbone.hf."): p.detach().clone() for name, p in self.model.named_parameters()}
@@ -413,7 +413,7 @@ def test_max_length_is_obeyed(tiny_llama: Path, tmp_path: Path, monkeypatch: pyt
     longest: list[int] = []
     step = Learner.step
 
-    def watched(self: Learner, tokenized: list[TokenizedRecord], *args: Any) -> Step:
+    def watched(self: Learner, tokenized: list[TokenizedRecord], *args: Any) -> StepResult:
         longest.extend(len(t.prompt) + len(r) for t in tokenized for r in t.responses)
         return step(self, tokenized, *args)
 
@@ -454,9 +454,9 @@ def test_a_prompt_that_fills_the_window_is_dropped_and_counted(
 
 def test_end_of_turn_carries_loss_though_it_is_the_pad_token(tiny_llama: Path) -> None:
     from preftune.data.records import Example, Message, Response
-    from preftune.models.load import load_tokenizer, locate
+    from preftune.models.load import load_tokenizer, locate_model
 
-    tokenizer = load_tokenizer(locate(str(tiny_llama)))
+    tokenizer = load_tokenizer(locate_model(str(tiny_llama)))
     assert tokenizer.turn_end == tokenizer.tokenizer.pad_token_id
     example = Example(id="a", prompt=(Message("user", "hi"),), responses=(Response("fine"),))
     record = tokenizer.tokenize([example], 100).tokenized[0]

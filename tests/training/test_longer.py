@@ -9,7 +9,7 @@ import pytest
 
 from preftune.cli.main import run as preftune
 from preftune.errors import UserError
-from preftune.evaluation.reports.page import write
+from preftune.evaluation.reports.page import write_run_report
 from preftune.runs.metrics import read_metrics
 from tests import tiny
 from tests.training.runs import command, train
@@ -59,7 +59,7 @@ def test_the_model_answers_at_each_evaluation(tmp_path: Path) -> None:
     assert preftune(["train", *words]) == 0
     [answer] = json.loads((output / "responses.json").read_text())["responses"]
     assert list(answer["during"]) == ["1", "2"] and {"before", "after"} <= answer.keys()
-    page = write(output).read_text()
+    page = write_run_report(output).read_text()
     assert "During training" in page and "After step 2" in page
     from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 

@@ -11,14 +11,14 @@ import pytest
 import torch
 from rich.console import Console
 
-from preftune.config.run import RunConfig, run_config
+from preftune.config.run import RunConfig, make_run_config_class
 from preftune.errors import UserError
 from preftune.methods import METHODS
 from preftune.runs.directory import FINAL
 from preftune.runs.job import Job
 from preftune.runs.metrics import read_metrics
-from preftune.training.learner import Interrupted, Learner, Step
-from preftune.training.loop import Loop
+from preftune.training.learner import Interrupted, Learner, StepResult
+from preftune.training.loop import TrainingLoop
 from tests import tiny
 
 
@@ -37,11 +37,11 @@ class Counting:
     def weight(self) -> torch.Tensor:
         return next(iter(self.learner.parameters.values()))
 
-    def steps(self, done: int) -> Iterator[tuple[int, Step]]:
+    def steps(self, done: int) -> Iterator[tuple[int, StepResult]]:
         for number in range(done + 1, self.total + 1):
             with torch.no_grad():
                 self.weight.fill_(number)
-            yield number, Step(0.0, 0.0, 0.0, 1, {}, True, (), ())
+            yield number, StepResult(0.0, 0.0, 0.0, 1, {}, True, (), ())
 
     def evaluate(self, done: int) -> dict[str, float | None]:
         self.evaluated += 1
@@ -69,7 +69,7 @@ def config(output: Path, **more: Any) -> RunConfig:
         "eval_every": 1,
         **more,
     }
-    return run_config(sft.options, sft.defaults).model_validate(settings)
+    return make_run_config_class(sft.options, sft.defaults).model_validate(settings)
 
 
 def learner() -> Learner:
@@ -80,11 +80,11 @@ def learner() -> Learner:
     return Learner(sft.loss, sft.options(), LanguageModel(tiny.model()), Processes(torch.device("cpu")), 100)
 
 
-def run(output: Path, values: Sequence[float | None], **more: Any) -> tuple[Loop, Counting]:
+def run(output: Path, values: Sequence[float | None], **more: Any) -> tuple[TrainingLoop, Counting]:
     with Job(config(output, **more), Console(quiet=True)) as job:
         assert job.begin("sft", {}, "")
         source = Counting(learner(), values)
-        loop = Loop(job, source.learner, source)
+        loop = TrainingLoop(job, source.learner, source)
         loop.run()
     return loop, source
 
@@ -127,7 +127,7 @@ def test_best_metric_keeps_a_checkpoint_and_stops_nothing(tmp_path: Path) -> Non
 
 def test_an_alarm_ends_the_run_and_takes_an_older_model(tmp_path: Path) -> None:
     class Alarmed(Counting):
-        def steps(self, done: int) -> Iterator[tuple[int, Step]]:
+        def steps(self, done: int) -> Iterator[tuple[int, StepResult]]:
             for number, step in super().steps(done):
                 if number == 5:
                     self.early_stop, self.rollback_before = "alarm", 5
@@ -135,7 +135,7 @@ def test_an_alarm_ends_the_run_and_takes_an_older_model(tmp_path: Path) -> None:
 
     with Job(config(tmp_path, save_every=3, eval_every=None, eval_fraction=0), Console(quiet=True)) as job:
         source = Alarmed(learner(), [])
-        loop = Loop(job, source.learner, source)
+        loop = TrainingLoop(job, source.learner, source)
         loop.run()
     assert (loop.done, source.final) == (5, 3.0)
 
@@ -147,7 +147,7 @@ def test_a_metric_that_does_not_exist_is_named(tmp_path: Path) -> None:
 
 def test_an_error_in_a_step_saves_what_was_done_before(tmp_path: Path) -> None:
     class Failing(Counting):
-        def steps(self, done: int) -> Iterator[tuple[int, Step]]:
+        def steps(self, done: int) -> Iterator[tuple[int, StepResult]]:
             yield from ((number, step) for number, step in super().steps(done) if number < 4)
             raise Interrupted(UserError("the judge is gone"))
 
@@ -156,7 +156,7 @@ def test_an_error_in_a_step_saves_what_was_done_before(tmp_path: Path) -> None:
         Job(config(tmp_path, save_every=None), Console(quiet=True)) as job,
     ):
         source = Failing(learner(), [])
-        Loop(job, source.learner, source).run()
+        TrainingLoop(job, source.learner, source).run()
     assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["step-00000003"]
     assert [row["step"] for row in read_metrics(tmp_path / "metrics.jsonl")] == [1, 2, 3]
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import torch
 
-from preftune.cli.main import resolve, run
+from preftune.cli.main import resolve_arguments, run
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.methods import METHODS
@@ -98,9 +98,9 @@ def test_a_record_that_serves_may_stand_anywhere() -> None:
     bare = Example("p", (Response("a"),), where="d:1")
     method = METHODS["reward"]
     pair = Example("p", (Response("a", rank=1), Response("b", rank=2)))
-    usable.require(method, method.options(), [*[bare] * 1500, pair], "d")
+    usable.require_usable_record(method, method.options(), [*[bare] * 1500, pair], "d")
     with pytest.raises(UserError, match="d:1: no record has what"):
-        usable.require(method, method.options(), [bare] * 1500, "d")
+        usable.require_usable_record(method, method.options(), [bare] * 1500, "d")
 
 
 def test_annotators_are_measured_on_training_records_alone(tiny_llama: Path, tmp_path: Path) -> None:
@@ -109,8 +109,8 @@ def test_annotators_are_measured_on_training_records_alone(tiny_llama: Path, tmp
     held = [own(9.0, 5.0, prompt="held out", annotator="B"), own(1.0, 2.0, prompt="held out", annotator="A")]
     files = [pairs(tmp_path / name, *rows) for name, rows in (("train.jsonl", train), ("held.jsonl", held))]
     words = ["eval_fraction=0", f"data.path={files[0]}", f"eval_data={files[1]}", "method.annotators=additive"]
-    _, config = resolve(command("reward_pointwise", tiny_llama, tmp_path / "run", *words))
-    ready = setup.set_up(METHODS["reward_pointwise"], config, Processes.join("cpu"))
+    _, config = resolve_arguments(command("reward_pointwise", tiny_llama, tmp_path / "run", *words))
+    ready = setup.set_up_run(METHODS["reward_pointwise"], config, Processes.join("cpu"))
     found = [
         record.target_ratings[:, 0].tolist() for side in (ready.train, ready.held_out) for record in side.tokenized
     ]
@@ -151,8 +151,8 @@ def test_rated_responses_in_rows_of_their_own_are_compared_where_a_method_needs_
     words = ("eval_fraction=0", "eval_every=null", f"data.path={table}")
     prepared = {}
     for method in ("dpo", "sft"):
-        name, config = resolve(command(method, tiny_llama, tmp_path / "run", *words))
-        prepared[method] = setup.set_up(METHODS[name], config, Processes(torch.device("cpu")))
+        name, config = resolve_arguments(command(method, tiny_llama, tmp_path / "run", *words))
+        prepared[method] = setup.set_up_run(METHODS[name], config, Processes(torch.device("cpu")))
     assert [len(record.responses) for record in prepared["dpo"].train.tokenized] == [2, 2]
     assert any("4 rows with one response each are 2 prompts" in line for line in prepared["dpo"].notices)
     assert len(prepared["sft"].train.tokenized) == 4  # SFT uses each row

@@ -16,11 +16,11 @@ from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.methods import METHODS
-from preftune.models.attention import NAME
-from preftune.models.lora import Adapter
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
-from preftune.training.learner import Learner, Schedule
+from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference, MovingReference
 from tests import tiny
@@ -36,10 +36,10 @@ def learner_of(every: int, mix: float, *, lora: bool = False, saving: bool = Fal
     """DPO of a tiny model whose reference is its own, moving one."""
     row = METHODS["dpo"]
     inner = tiny.model()
-    inner.set_attn_implementation(NAME)
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
     if lora:
         torch.manual_seed(3)
-        Adapter(inner, rank=4, alpha=8, dropout=0.0, targets="all-linear")
+        LoraAdapter(inner, rank=4, alpha=8, dropout=0.0, targets="all-linear")
     if saving:
         inner.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False})
     learner = Learner(
@@ -47,7 +47,7 @@ def learner_of(every: int, mix: float, *, lora: bool = False, saving: bool = Fal
     )
     learner.reference = MovingReference(learner.model, learner.parameters, every, mix)
     learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
-    learner.schedule = Schedule(LR, 10, warmup=0.0, shape="constant")
+    learner.schedule = LearningRateSchedule(LR, 10, warmup=0.0, shape="constant")
     return learner
 
 

@@ -11,7 +11,13 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from preftune.errors import UserError
-from preftune.training.optimizer import HostMemory, SmallAdamW, make_optimizer, restore_state, state_tensors
+from preftune.training.optimizer import (
+    HostMemoryPool,
+    LowMemoryAdamW,
+    get_optimizer_state,
+    load_optimizer_state,
+    make_optimizer,
+)
 from preftune.training.reference import RunningAverage
 from tests import tiny
 from tests.training import runs
@@ -42,7 +48,7 @@ def test_a_state_in_the_cpus_memory_gives_the_same_bits() -> None:
     with pytest.raises(UserError, match="offload: there is no GPU"):
         make_optimizer(offloaded, offload=True, **SETTINGS)
     groups = [{"params": [offloaded["matrix"]]}, {"params": [offloaded["vector"]], "weight_decay": 0.0}]
-    optimizer = SmallAdamW(groups, packed=False, offload=True, fused=True, **SETTINGS)
+    optimizer = LowMemoryAdamW(groups, packed=False, offload=True, fused=True, **SETTINGS)
     optimizer.state.update({parameter: optimizer.new_state(parameter) for parameter in offloaded.values()})
     train(offloaded, optimizer, range(4))
     assert all(torch.equal(plain[name], offloaded[name]) for name in plain)
@@ -60,7 +66,7 @@ def test_memory_for_a_gpu_s_copies_is_not_rounded_up(monkeypatch: pytest.MonkeyP
 
     monkeypatch.setattr(torch, "empty", noting)
     needed = sum(2 * 4 * torch.Size(shape).numel() for shape in shapes)
-    memory = HostMemory(needed, pinned=True)
+    memory = HostMemoryPool(needed, pinned=True)
     made = [memory.zeros(torch.Size(shape), torch.float32) for shape in shapes for _ in range(2)]
     assert [tuple(one.shape) for one in made[::2]] == shapes and sum(taken) < 1.1 * needed
 
@@ -72,7 +78,7 @@ def test_a_state_in_8_bits_takes_a_quarter_of_the_memory_and_learns_nearly_the_s
     for parameters, optimizer in zip((plain, small), optimizers, strict=True):
         train(parameters, optimizer, range(10))
     size = [
-        sum(x.nbytes for name, x in state_tensors(o, p).items() if "matrix" in name)
+        sum(x.nbytes for name, x in get_optimizer_state(o, p).items() if "matrix" in name)
         for o, p in zip(optimizers, (plain, small))
     ]
     assert size[1] < 0.27 * size[0]
@@ -89,9 +95,9 @@ def test_a_restored_state_goes_on_with_the_same_bits(packed: bool) -> None:
     train(whole, make_optimizer(whole, packed=packed, **SETTINGS), range(5))
     optimizer = make_optimizer(first, packed=packed, **SETTINGS)
     train(first, optimizer, range(3))
-    saved = {name: tensor.clone() for name, tensor in state_tensors(optimizer, first).items()}
+    saved = {name: tensor.clone() for name, tensor in get_optimizer_state(optimizer, first).items()}
     optimizer = make_optimizer(first, packed=packed, **SETTINGS)
-    restore_state(optimizer, first, saved)
+    load_optimizer_state(optimizer, first, saved)
     train(first, optimizer, range(3, 5))
     assert all(torch.equal(whole[name], first[name]) for name in whole)
 

@@ -343,7 +343,7 @@ def test_a_failed_check_is_not_passed_over_by_trying_again(
     from preftune.training import check
 
     monkeypatch.setattr(
-        check, "_loss_carried", lambda tokenized: check.Line("every record carries loss", False, "planted")
+        check, "_check_loss_tokens", lambda tokenized: check.CheckResult("every record carries loss", False, "planted")
     )
     words = command("sft", tiny_llama, tmp_path / "run")
     for _ in range(2):

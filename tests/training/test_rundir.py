@@ -212,7 +212,7 @@ def test_a_file_is_replaced_in_the_order_that_survives_a_power_cut(
 
     monkeypatch.setattr(durable.os, "fsync", fsync)
     monkeypatch.setattr(durable.os, "replace", replace)
-    durable.replace_file(path, b"new")
+    durable.write_atomically(path, b"new")
     temporary = events[0][1]
     assert events == [
         ("fsync", temporary, b"new", b"old"),
@@ -543,7 +543,7 @@ def test_truncating_on_a_full_disk_keeps_every_row_and_leaves_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     log = log_of(tmp_path, 2)
-    monkeypatch.setenv(durable.VARIABLE, "metrics.jsonl.written:raise-enospc")
+    monkeypatch.setenv(durable.FAILPOINT_VARIABLE, "metrics.jsonl.written:raise-enospc")
     with pytest.raises(UserError, match=r"No space left on device.*Free some space"):
         log.truncate(1)
     assert len(read_metrics(log.path)) == 3
@@ -569,7 +569,7 @@ def test_the_run_directory_needs_no_torch() -> None:
 
 def test_a_failpoint_waits_for_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     durable.failpoint("here")
-    monkeypatch.setenv(durable.VARIABLE, "here:raise-enospc:3")
+    monkeypatch.setenv(durable.FAILPOINT_VARIABLE, "here:raise-enospc:3")
     durable.failpoint("here")
     durable.failpoint("there")
     durable.failpoint("here")

@@ -63,7 +63,7 @@ def test_a_run_reads_its_table_as_it_did_though_the_reading_changed(
     tiny_llama: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     command = begin(tiny_llama, tmp_path)
-    monkeypatch.setattr(reader, "reading", None)  # what a later release would read
+    monkeypatch.setattr(reader, "detect_reading", None)  # what a later release would read
     assert runs.train(command) == 0
 
 

@@ -13,9 +13,9 @@ import torch
 
 from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
-from preftune.models.lora import merged_state
+from preftune.models.lora import merged_state_dict
 from preftune.models.open import open_policy
-from preftune.models.save import plain_parts
+from preftune.models.save import iter_merged_layer_weights
 from preftune.runs.distributed import Processes
 from preftune.training.optimizer import make_optimizer
 from tests import second_device as second
@@ -103,9 +103,9 @@ def test_an_adapter_is_merged_where_the_model_is(tiny_llama: Path) -> None:
         for layer in policy.backbone.adapter.layers:  # type: ignore[union-attr]
             torch.nn.init.ones_(layer.lora_B["default"].weight)
         second.WAITS[:] = []
-        parts = list(plain_parts(policy.hf, torch.bfloat16))
+        parts = list(iter_merged_layer_weights(policy.hf, torch.bfloat16))
         assert second.WAITS == [] and len(parts) == 1 + policy.hf.config.num_hidden_layers
-        merged = merged_state(policy.hf, torch.bfloat16)
+        merged = merged_state_dict(policy.hf, torch.bfloat16)
         assert len(second.WAITS) >= 2 * 7, "the seven matrices of two layers"
         for name, tensor in (pair for part in parts for pair in part.items()):
             assert tensor.device == DEVICE and torch.equal(tensor.cpu(), merged[name].cpu()), name

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from preftune.training.figures import describe_second_half, describe_second_half_with_advice, second_half_gain
-from preftune.training.records import RecordSteps
+from preftune.training.figures import compute_second_half_gain, describe_second_half, describe_second_half_with_advice
+from preftune.training.records import OfflineSteps
 from tests.training import runs
 
 
@@ -44,7 +44,7 @@ def test_its_interval_has_the_true_gain_in_95_of_100_runs() -> None:
         before = np.where(change == 0, half, change < 0)
         after = np.where(change == 0, half, change > 0)
         shares = [{one: float(right[int(prompt)]) for one, prompt in prompts.items()} for right in (before, after)]
-        found = second_half_gain(*shares, prompts)
+        found = compute_second_half_gain(*shares, prompts)
         held += found["data_gain_low"] <= 0.05 <= found["data_gain_high"]
     assert 0.92 <= held / 300 <= 0.98
 
@@ -89,5 +89,5 @@ def test_the_accuracy_is_taken_after_half_of_the_first_epoch_and_at_its_end(
 ) -> None:
     """Three epochs of steps with two prompts each."""
     job: Any = SimpleNamespace(config=SimpleNamespace(prompts_per_step=2, epochs=3, max_steps=most))
-    made = RecordSteps(job, None, [None] * records, [None] * held_out, {}, None, compares=compares)  # type: ignore[arg-type]
+    made = OfflineSteps(job, None, [None] * records, [None] * held_out, {}, None, compares=compares)  # type: ignore[arg-type]
     assert made.halves == halves

@@ -18,7 +18,7 @@ from preftune.errors import UserError
 from preftune.runs.distributed import Processes
 from preftune.runs.sequence import SequenceGroup
 from preftune.training.learner import Learner
-from preftune.training.sharding import in_one_piece
+from preftune.training.sharding import gather_full_model
 from tests import tiny
 from tests.training import runs
 from tests.training.processes import run_world
@@ -81,7 +81,7 @@ def as_one(folder: str, together: int, cases: Sequence[str], shard: str) -> None
             assert b.metrics == pytest.approx(a.metrics, rel=20 * exact, abs=20 * exact), (case, index)
         assert several.evaluate(step) == pytest.approx(one.evaluate(step), rel=10 * exact, abs=exact), case
         assert several.loss_shares == pytest.approx(one.loss_shares, rel=10 * exact, abs=exact), case
-        whole = in_one_piece(several.model)
+        whole = gather_full_model(several.model)
         for (name, p), q in zip(
             whole.named_parameters() if whole else (), one.model.parameters(), strict=whole is not None
         ):
@@ -151,13 +151,13 @@ def test_what_cannot_work_is_refused_before_a_model_is_loaded(
 ) -> None:
     from rich.console import Console
 
-    from preftune.cli.words import resolve
+    from preftune.cli.words import resolve_arguments
     from preftune.training import prepared, setup
 
-    monkeypatch.setattr(setup, "open_everywhere", None)
+    monkeypatch.setattr(setup, "load_distributed_model", None)
     folder = tiny.save(tmp_path / "model", kind, **options)
-    name, config = resolve(command("sft", folder, tmp_path / "run", "sequence_parallel=2", *words))
-    run = prepared.train if "there are 1" in why else prepared.check
+    name, config = resolve_arguments(command("sft", folder, tmp_path / "run", "sequence_parallel=2", *words))
+    run = prepared.train_run if "there are 1" in why else prepared.check_run
     with pytest.raises(UserError, match=why):
         run(name, config, Console(quiet=True))
 

@@ -19,12 +19,12 @@ from preftune.config.run import LoraConfig
 from preftune.methods import METHODS
 from preftune.models.open import open_policy, open_reward_model
 from preftune.runs.distributed import Processes
-from preftune.runs.shards import local
+from preftune.runs.shards import to_local_tensor
 from preftune.training import sharding
-from preftune.training.learner import Learner, Schedule
+from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference, MovingReference
-from preftune.training.sharding import in_one_piece, is_sharded, open_everywhere
+from preftune.training.sharding import gather_full_model, is_sharded, load_distributed_model
 from tests import tiny
 from tests.methods.test_process import STEPS, record, trees_of
 from tests.tiny import ON_RECORDS
@@ -55,7 +55,7 @@ def test_a_large_model_is_copied_only_where_that_fits(
 ) -> None:
     policy = open_policy(str(tiny_llama))
     size = sum(16 * p.numel() for p in policy.parameters())
-    monkeypatch.setattr(sharding, "memory", lambda device: (size, int(1.5 * size)))
+    monkeypatch.setattr(sharding, "get_memory_info", lambda device: (size, int(1.5 * size)))
     monkeypatch.setattr(sharding.dist, "broadcast", lambda value, source: None)
     monkeypatch.setattr(sharding, "init_device_mesh", None)
     same = lambda value: value
@@ -63,7 +63,7 @@ def test_a_large_model_is_copied_only_where_that_fits(
         size=2, first=True, device=torch.device("cpu"), share=same, share_result=lambda make: make()
     )
     with nullcontext() if fits else pytest.raises(TypeError, match="NoneType"):  # it begins to divide
-        open_everywhere(lambda device: policy, world, "auto", lambda: fits)
+        load_distributed_model(lambda device: policy, world, "auto", lambda: fits)
 
 
 def learner(case: str, folder: Path, world: Processes, shard: str) -> Learner:
@@ -72,10 +72,12 @@ def learner(case: str, folder: Path, world: Processes, shard: str) -> Learner:
     options = {"compute": torch.float32, **options}
     torch.manual_seed(1)
     if row.loss.model == "policy":
-        model: Any = open_everywhere(lambda device: open_policy(str(folder), device=device, **options), world, shard)
+        model: Any = load_distributed_model(
+            lambda device: open_policy(str(folder), device=device, **options), world, shard
+        )
     else:
         open_reward = lambda device: open_reward_model(str(folder), device=device, new_head="random", **options)
-        model = open_everywhere(open_reward, world, shard)
+        model = load_distributed_model(open_reward, world, shard)
     made = Learner(row.loss, row.options(), model, world, 40)
     if "moving" in case:
         made.reference = MovingReference(model, made.parameters, 2, 0.5)
@@ -83,9 +85,9 @@ def learner(case: str, folder: Path, world: Processes, shard: str) -> Learner:
         made.reference = LiveReference(model, model.backbone.adapter.off)
     elif row.reference(made.options):
         open_reference = lambda device: open_policy(str(folder), device=device, compute=options["compute"], frozen=True)
-        made.reference = LiveReference(open_everywhere(open_reference, world, shard))
+        made.reference = LiveReference(load_distributed_model(open_reference, world, shard))
     made.optimizer = make_optimizer(made.parameters, weight_decay=0.01, betas=(0.9, 0.999), eps=1e-8)
-    made.schedule = Schedule(1e-2, 10, warmup=0)
+    made.schedule = LearningRateSchedule(1e-2, 10, warmup=0)
     return made
 
 
@@ -96,7 +98,7 @@ def as_one(folder: str, kind: str) -> None:
     for case in CASES:
         one, two = learner(case, Path(folder), alone, "none"), learner(case, Path(folder), world, "full")
         assert is_sharded(two.model) and not is_sharded(one.model)
-        assert sum(local(p).numel() for p in two.model.parameters()) < 0.6 * sum(
+        assert sum(to_local_tensor(p).numel() for p in two.model.parameters()) < 0.6 * sum(
             p.numel() for p in one.model.parameters()
         )
         compute = one.model.backbone.compute
@@ -118,7 +120,7 @@ def as_one(folder: str, kind: str) -> None:
             if index == 0 and case.startswith("dpo"):
                 assert b.loss == pytest.approx(math.log(2), abs=1e-6), case
         assert two.evaluate(kept)["loss"] == pytest.approx(one.evaluate(kept)["loss"], rel=10 * close), case
-        whole = in_one_piece(two.model)
+        whole = gather_full_model(two.model)
         assert (whole is None) == (world.rank > 0)
         for (name, p), q in zip(
             whole.named_parameters() if whole else (), one.model.parameters(), strict=whole is not None
@@ -126,7 +128,7 @@ def as_one(folder: str, kind: str) -> None:
             torch.testing.assert_close(
                 p, q, atol=20 * close, rtol=1e-3, msg=lambda text, name=name, case=case: f"{case} {name}: {text}"
             )
-        if served := in_one_piece(
+        if served := gather_full_model(
             two.model, to_sample=True
         ):  # half as many bytes for a server, where products are bf16
             assert next(p for name, p in served.named_parameters() if "down_proj" in name).dtype == compute, case
@@ -162,7 +164,7 @@ def every_method(folder: str, alone: Processes, world: Processes) -> None:
                 ]
             assert tokenized, name
             for one in pair:
-                one.record_loss, one.options, one.schedule = row.loss, row.options(), Schedule(1e-4, 10)
+                one.record_loss, one.options, one.schedule = row.loss, row.options(), LearningRateSchedule(1e-4, 10)
             a, b = (one.step(tokenized, 0) for one in pair)
             assert (b.loss, b.grad_norm) == pytest.approx((a.loss, a.grad_norm), rel=1e-5, abs=1e-6), name
 

@@ -8,10 +8,10 @@ import pytest
 
 from preftune.cli.main import run
 from preftune.training import suggested
-from preftune.training.suggested import MODELS, Needs, suggest
+from preftune.training.suggested import MODELS, ModelRequirements, suggest_models
 
 GB = 10**9
-NEEDS = [Needs(model.name, 600.0 * 3**n, 2**n * GB, 12 * GB) for n, model in enumerate(MODELS)]
+NEEDS = [ModelRequirements(model.name, 600.0 * 3**n, 2**n * GB, 12 * GB) for n, model in enumerate(MODELS)]
 """10, 30, 90, 270, 810 and 2430 minutes; 1, 2, 4, 8, 16 and 32 GB of 12."""
 
 
@@ -27,7 +27,7 @@ NEEDS = [Needs(model.name, 600.0 * 3**n, 2**n * GB, 12 * GB) for n, model in enu
     ],
 )
 def test_the_best_that_learn_in_the_time_come_first(language: str, minutes: int, titles: str) -> None:
-    assert ", ".join(model.title for model, _ in suggest(language, minutes, NEEDS)) == titles
+    assert ", ".join(model.title for model, _ in suggest_models(language, minutes, NEEDS)) == titles
 
 
 def test_sizes_parameters_and_downloads_belong_together() -> None:
@@ -36,7 +36,7 @@ def test_sizes_parameters_and_downloads_belong_together() -> None:
 
     for model in MODELS:
         with torch.device("meta"):
-            whole = AutoModelForCausalLM.from_config(AutoConfig.for_model(**suggested.architecture(model)))
+            whole = AutoModelForCausalLM.from_config(AutoConfig.for_model(**suggested.build_model_config(model)))
         assert sum(weight.numel() for weight in whole.parameters()) == model.parameters, model.name
         assert 2 * model.parameters <= model.download < 2.6 * model.parameters, (
             "bf16; some files have the shared embeddings twice"
@@ -47,7 +47,9 @@ def test_the_command_names_three_and_how_to_go_on(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
-        suggested, "measured", lambda models: [one for one in NEEDS if one.name in {model.name for model in models}]
+        suggested,
+        "estimate_requirements",
+        lambda models: [one for one in NEEDS if one.name in {model.name for model in models}],
     )
     monkeypatch.setenv("COLUMNS", "120")
     assert run(["models", "--language", "zh", "--minutes", "100"]) == 0
@@ -66,5 +68,5 @@ def test_the_command_names_three_and_how_to_go_on(
 
 @pytest.mark.long
 def test_an_ordinary_training_is_measured_without_the_model() -> None:
-    small, large = suggested.measured(MODELS[:2])
+    small, large = suggested.estimate_requirements(MODELS[:2])
     assert 0 < small.seconds < large.seconds and MODELS[0].parameters * 4 < small.memory < large.memory

@@ -14,7 +14,7 @@ from transformers import AutoModelForImageTextToText, AutoProcessor
 
 from preftune.errors import UserError
 from preftune.models.comparison import Predictions
-from preftune.models.load import load_tokenizer, locate
+from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.open import open_reward_model
 from preftune.runs.metrics import read_metrics
 from tests import tiny, tiny_images
@@ -76,7 +76,7 @@ def test_dpo_trains_what_transformers_reads(folder: Path) -> None:
 
 def test_a_reward_model_with_images_can_be_opened_again(folder: Path) -> None:
     output = run(folder, "reward")
-    source = locate(str(output))
+    source = locate_model(str(output))
     assert load_tokenizer(source).images is not None
     assert open_reward_model(source).head.weight.shape == torch.Size([1, 32])
 

@@ -12,21 +12,21 @@ import pytest
 
 from preftune.cli.console import progress_console
 from preftune.cli.main import run
-from preftune.cli.words import resolve
+from preftune.cli.words import resolve_arguments
 from preftune.config.rollout import EngineName
 from preftune.data.records import Message
 from preftune.errors import UserError
-from preftune.evaluation.reports.page import write
-from preftune.experiments.quickstart.answers import generate
+from preftune.evaluation.reports.page import write_run_report
+from preftune.experiments.quickstart.answers import generate_answers
 from preftune.models import load
-from preftune.models.load import locate
+from preftune.models.load import locate_model
 from preftune.models.open import open_policy
-from preftune.runs.card import card
+from preftune.runs.card import render_model_card
 from preftune.runs.manifest import RunManifest, RunSession, read_manifest
 from preftune.runs.metrics import read_metrics
 from preftune.training import prepared
-from preftune.training.figures import evaluation_line, progress_note
-from preftune.training.setup import window_of
+from preftune.training.figures import format_evaluation, format_progress
+from preftune.training.setup import get_context_window
 from tests import tiny
 from tests.data.packing.test_templates import STRICT
 from tests.training import runs
@@ -38,15 +38,15 @@ def watched(tiny_llama: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple
     """The folder of a finished run, and what it printed."""
     from rich.console import Console
 
-    from preftune.cli.words import resolve
+    from preftune.cli.words import resolve_arguments
     from preftune.training import prepared
 
     output = tmp_path_factory.mktemp("watched") / "dpo"
-    name, config = resolve(
+    name, config = resolve_arguments(
         runs.command("dpo", tiny_llama, output, "report_to=tensorboard", "epochs=1", "show_responses=2")
     )
     with (output.parent / "console.txt").open("w+") as file:
-        prepared.train(name, config, Console(file=file, width=200))
+        prepared.train_run(name, config, Console(file=file, width=200))
         file.seek(0)
         return output, file.read()
 
@@ -81,7 +81,7 @@ def test_the_tracker_has_every_step(watched: tuple[Path, str]) -> None:
 
 def test_reinforcement_learning_shows_score_and_kl() -> None:
     step = {"prompts_drawn": 8.0, "score": 0.5, "kl_response": 1.25, "loss": 0.0}
-    assert progress_note(step, {"score": 0.4}) == "score 0.500, KL 1.250"
+    assert format_progress(step, {"score": 0.4}) == "score 0.500, KL 1.250"
     held_out = {
         "score": 0.4,
         "score_low": 0.3,
@@ -91,17 +91,17 @@ def test_reinforcement_learning_shows_score_and_kl() -> None:
         "records": 8,
     }
     assert (
-        evaluation_line(7, held_out)
+        format_evaluation(7, held_out)
         == "Held out, after step 7: score 0.400 (0.300 to 0.520), KL 2.000, response tokens 31 (8 records)"
     )
     assert (
-        evaluation_line(7, {"score": None, "records": 8})
+        format_evaluation(7, {"score": None, "records": 8})
         == "Held out, after step 7: no response could be scored (8 records)"
     )
 
 
 def test_sft_shows_the_loss() -> None:
-    assert progress_note({"loss": 2.0, "nll": 2.0}, {"loss": 2.5}) == "loss 2.0000"
+    assert format_progress({"loss": 2.0, "nll": 2.0}, {"loss": 2.5}) == "loss 2.0000"
 
 
 # --- the report -------------------------------------------------------------------------------------------------------------
@@ -112,13 +112,13 @@ def test_the_report_shows_responses_before_and_after_and_the_held_out_result(wat
     answers = json.loads((output / "responses.json").read_text())
     assert answers["held_out"] and len(answers["responses"]) == 2
     for when, folder in (("before", read_manifest(output).config["model"]), ("after", output / "final")):  # type: ignore[union-attr]
-        model, tokenizer = open_policy(str(folder)), load.load_tokenizer(load.locate(str(folder)))
+        model, tokenizer = open_policy(str(folder)), load.load_tokenizer(load.locate_model(str(folder)))
         prompts = [[Message(**turn) for turn in one["prompt"]] for one in answers["responses"]]
         for one, written in zip(
-            answers["responses"], generate(model, tokenizer, prompts, max_new_tokens=96), strict=True
+            answers["responses"], generate_answers(model, tokenizer, prompts, max_new_tokens=96), strict=True
         ):
             assert one[when].removesuffix(" …").strip() == written.text, "what the model's folder answers"
-    page = write(output).read_text()
+    page = write_run_report(output).read_text()
     assert "Responses before and after training" in page and "held out from training" in page
     last = [row for row in read_metrics(output / "metrics.jsonl") if row["kind"] == "eval"][-1]
     low, value, high = (f"{last[key]:.1%}" for key in ("accuracy_low", "accuracy", "accuracy_high"))
@@ -153,11 +153,11 @@ def test_the_card_names_base_model_and_data_on_the_hub(tmp_path: Path) -> None:
 
     session = RunSession.begin([], 1)
     config = {"model": "org/base-1B", "data": {"path": ["org/pairs:train", "mine.jsonl"]}, "eval_data": None}
-    first = card("sft", RunManifest.begin("sft", config, data={}, session=session), [])
+    first = render_model_card("sft", RunManifest.begin("sft", config, data={}, session=session), [])
     facts = ModelCard(first).data
     assert facts.base_model == "org/base-1B" and facts.datasets == ["org/pairs"]
     (tmp_path / "README.md").write_text(first)
-    second = card(
+    second = render_model_card(
         "reward",
         RunManifest.begin("reward", {"model": str(tmp_path)}, data={}, session=session),
         [],
@@ -241,8 +241,8 @@ def test_a_prompt_that_the_model_can_learn_but_not_answer_is_not_shown(tmp_path:
 
 
 def test_the_window_in_a_models_config_binds_the_engine_of_this_process_alone(tmp_path: Path) -> None:
-    source = locate(str(tiny.save(tmp_path / "model", max_position_embeddings=64)))
-    assert [window_of(source, engine) for engine in (EngineName.local, EngineName.vllm)] == [64, math.inf]
+    source = locate_model(str(tiny.save(tmp_path / "model", max_position_embeddings=64)))
+    assert [get_context_window(source, engine) for engine in (EngineName.local, EngineName.vllm)] == [64, math.inf]
 
 
 # ---- what a run says before it starts: held-out prompts that it trains on, refused rows, the learning rate for LoRA
@@ -294,8 +294,8 @@ def test_a_run_that_began_before_lora_had_its_own_lr_keeps_the_old_one(
     ]
 
     def train(*more: str) -> Any:
-        name, config = resolve([*words, *more])
-        prepared.train(name, config, progress_console())
+        name, config = resolve_arguments([*words, *more])
+        prepared.train_run(name, config, progress_console())
         return read_manifest(output)
 
     assert train("max_steps=1").config["lr"] == 2e-4  # the default of today

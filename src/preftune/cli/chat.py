@@ -8,7 +8,7 @@ import typer
 
 from preftune.cli import options
 from preftune.cli.commands import command
-from preftune.config.missing import must_exist
+from preftune.config.missing import check_paths_exist
 
 
 @command(
@@ -39,9 +39,9 @@ def chat(
     ] = None,
 ) -> None:
     """Chat with a model, or with several side by side."""
-    must_exist(model=model)
+    check_paths_exist(model=model)
     from preftune.cli.conversation import chat as run
-    from preftune.sampling.sampling import Sampling
+    from preftune.sampling.sampling import SamplingParams
 
-    sampling = Sampling(max_new_tokens, temperature, top_p)
+    sampling = SamplingParams(max_new_tokens, temperature, top_p)
     raise typer.Exit(run(model, sampling, seed, system, image or (), facts) or 0)

@@ -10,18 +10,18 @@ import typer
 from preftune.cli import options
 from preftune.cli.api.head_to_head import compare
 from preftune.cli.commands import command
-from preftune.config.missing import must_exist
+from preftune.config.missing import check_paths_exist
 from preftune.errors import UserError
-from preftune.language import listed, speaking, t
+from preftune.language import listed, t, use_language
 from preftune.text import read_text
 
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from preftune.cli.api.before_after import BeforeAfter
-    from preftune.cli.api.compare import Answers, Comparison
+    from preftune.cli.api.before_after import RunComparison
+    from preftune.cli.api.compare import Comparison, ModelAnswers
 
-_JUDGE = (
+_JUDGE_HELP = (
     "A reward model, a rule or a .yaml file with a judge, which score each answer; "
     "or a language model (also https://HOST/v1#MODEL), which chooses between two answers. "
     "Without it you get the answers side by side, and the command that lets people judge them."
@@ -33,8 +33,8 @@ _JUDGE = (
     "preftune compare runs/sft/final runs/dpo/final --prompts held-out.jsonl --judge runs/reward/final",
     "preftune compare runs/sft/final runs/dpo/final --prompts held-out.jsonl --judge http://127.0.0.1:8000/v1#MODEL",
 )
-@options.like(compare)
-@options.reads_data
+@options.add_options_from(compare)
+@options.add_read_options
 def compare_command(
     models: Annotated[
         list[str],
@@ -51,7 +51,7 @@ def compare_command(
             help="Files with the prompts; for a run also `held-out`, those that it held out.", show_default=False
         ),
     ],
-    judge: Annotated[str | None, typer.Option(help=_JUDGE, show_default=False)] = None,
+    judge: Annotated[str | None, typer.Option(help=_JUDGE_HELP, show_default=False)] = None,
     documents: Annotated[
         Path | None,
         typer.Option(
@@ -69,89 +69,93 @@ def compare_command(
     """Let models answer the same prompts, and see whose answers are better. A stopped command continues."""
     from preftune.data.held_out import HELD_OUT
 
-    must_exist(model=models, judge=judge, data=[] if prompts == [HELD_OUT] else prompts)
+    check_paths_exist(model=models, judge=judge, data=[] if prompts == [HELD_OUT] else prompts)
     if question is not None and not question.is_file():
         raise UserError("no such file", where=str(question))
-    from preftune.cli.api.before_after import before_and_after, is_run
-    from preftune.cli.api.compare import answers
-    from preftune.cli.console import say
-    from preftune.evaluation.ability import ability, cost, remedy
-    from preftune.evaluation.reports.versus import write_answers
-    from preftune.judges.invented import summary
+    from preftune.cli.api.before_after import compare_before_and_after, is_single_run
+    from preftune.cli.api.compare import collect_answers
+    from preftune.cli.console import print_result
+    from preftune.evaluation.ability import describe_forgetting, read_forgetting_result, suggest_forgetting_remedies
+    from preftune.evaluation.reports.versus import write_unjudged_comparison
+    from preftune.judges.invented import summarize_hallucinations
 
     if documents:
         given["documents"] = documents
     judge_options: dict[str, Any] = {name: given.pop(name) for name in ("max_length", "level")}
     judge_options["question"] = None if question is None else read_text(question)
     comparison = None
-    compares_run = is_run(models)
-    with speaking(language):
+    compares_run = is_single_run(models)
+    with use_language(language):
         if compares_run:
             prompt_files = None if prompts == [HELD_OUT] else prompts
-            change = before_and_after(models[0], prompt_files, judge, **judge_options, **given)
-            say(about(change))
-            if forgetting := ability(Path(models[0])):
-                say(listed(filter(None, (cost(forgetting), remedy(forgetting))), " "))
+            change = compare_before_and_after(models[0], prompt_files, judge, **judge_options, **given)
+            print_result(describe_run_comparison(change))
+            if forgetting := read_forgetting_result(Path(models[0])):
+                print_result(
+                    listed(
+                        filter(None, (describe_forgetting(forgetting), suggest_forgetting_remedies(forgetting))), " "
+                    )
+                )
             collected = change.answers
             comparison = change.comparison
         elif judge is None:
-            collected = answers(models, prompts, level=judge_options["level"], **given)
+            collected = collect_answers(models, prompts, level=judge_options["level"], **given)
         else:
             comparison = compare(models, prompts, judge, **judge_options, **given)
             collected = comparison.answers
         if collected.invented:
-            say(summary(collected.invented.values(), collected.names))
-        for warning in hollow(collected, new=compares_run):
-            say(warning)
+            print_result(summarize_hallucinations(collected.invented.values(), collected.names))
+        for warning in warn_of_degenerate_answers(collected, new=compares_run):
+            print_result(warning)
         if comparison is None:
-            page = write_answers(given["output"], collected.records, collected.facts, collected.missing)
+            page = write_unjudged_comparison(given["output"], collected.records, collected.facts, collected.missing)
         else:
             page = comparison.page
     if comparison is not None:
         _print_comparison(comparison)
-    say(t("All answers side by side: {page}", page))
+    print_result(t("All answers side by side: {page}", page))
     if comparison is None:
         files = " ".join(map(str, collected.files))
-        say(t("Let people judge the answers:\n  preftune feedback add {files}\n  preftune app", files))
+        print_result(t("Let people judge the answers:\n  preftune feedback add {files}\n  preftune app", files))
 
 
 def _print_comparison(comparison: Comparison) -> None:
     from preftune.cli.console import results_console
 
-    with speaking():
+    with use_language():
         console = results_console(highlight=False)
-        console.print(table(comparison))
+        console.print(build_win_rate_table(comparison))
         if len(comparison.answers.names) > 2:
-            console.print(ladder(comparison))
-        for line in (*repr(comparison).splitlines(), about_judge(comparison)):
+            console.print(build_elo_table(comparison))
+        for line in (*repr(comparison).splitlines(), summarize_judge(comparison)):
             console.print(line, soft_wrap=True, markup=False)
 
 
-def hollow(found: Answers, *, new: bool) -> list[str]:
+def warn_of_degenerate_answers(found: ModelAnswers, *, new: bool) -> list[str]:
     """Return a warning for each model with empty or repetitive answers.
 
     With `new`, the second model is the first one after training, and it is also checked for answers that now all begin
     alike (mode collapse).
     """
-    from preftune.evaluation.texts import broken, misleading
+    from preftune.evaluation.texts import count_degenerate, describe_degeneration
 
     texts_by_model = []
     for index in range(len(found.names)):
         texts_by_model.append([record.responses[index].text for record in found.records])
     if new:
-        warning = misleading(*texts_by_model)
+        warning = describe_degeneration(*texts_by_model)
         return [warning] if warning else []
     template = "{name}: {n} of {all} answers are empty or repeat themselves."
     warnings = []
     for name, texts in zip(found.names, texts_by_model, strict=True):
-        if count := broken(texts):
+        if count := count_degenerate(texts):
             warnings.append(t(template, name=name, n=count, all=len(texts)))
     return warnings
 
 
-def about(result: BeforeAfter) -> str:
+def describe_run_comparison(result: RunComparison) -> str:
     """Describe what is known about a run before its new answers are judged: its held-out preference accuracy."""
-    from preftune.evaluation.reports.words import interval, share
+    from preftune.evaluation.reports.words import format_interval, format_percent
 
     lines = []
     if result.left_out:
@@ -166,18 +170,27 @@ def about(result: BeforeAfter) -> str:
             "On {n} comparisons by people that it was not trained on, the new model leans to the preferred response "
             "in {share} ({interval}). Guessing gives 50%, always the longer response {longer}: {learned}."
         )
-        bounds = interval(rate.low, rate.high, "accuracy")
-        lines.append(t(template, rate.n, share(rate.value), bounds, share(result.leaning.longer), t(conclusion)))
+        bounds = format_interval(rate.low, rate.high, "accuracy")
+        lines.append(
+            t(
+                template,
+                rate.n,
+                format_percent(rate.value),
+                bounds,
+                format_percent(result.leaning.longer),
+                t(conclusion),
+            )
+        )
     return listed(lines or [t("No judgement of people was held out of the training.")], "\n")
 
 
-def table(result: Comparison) -> Table:
+def build_win_rate_table(result: Comparison) -> Table:
     """Return a table with the win rate of each pair of models."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
 
-    from preftune.evaluation.reports.words import interval, share
+    from preftune.evaluation.reports.words import format_interval, format_percent
 
     caption = t("Win rates count a tie as half a win. The interval holds however often you look.")
     rows = Table(box=box.SIMPLE, caption=caption, caption_justify="left")
@@ -188,18 +201,18 @@ def table(result: Comparison) -> Table:
     for duel in result.standings.duels:
         rate = duel.win_rate
         counts = (str(duel.wins), str(duel.ties), str(duel.losses))
-        bounds = interval(rate.low, rate.high, "accuracy")
+        bounds = format_interval(rate.low, rate.high, "accuracy")
         pair = Text(t("{first} against {second}", duel.first, duel.second))
-        rows.add_row(pair, *counts, share(rate.value), bounds, share(duel.equal_length.value))
+        rows.add_row(pair, *counts, format_percent(rate.value), bounds, format_percent(duel.equal_length.value))
     return rows
 
 
-def ladder(result: Comparison) -> Table:
+def build_elo_table(result: Comparison) -> Table:
     """Return a table of Elo ratings, best first. Models without a significant difference share ranks."""
     from rich import box
     from rich.table import Table
 
-    from preftune.evaluation.reports.words import fixed
+    from preftune.evaluation.reports.words import format_fixed
 
     rows = Table(box=box.SIMPLE, caption=t("Models that cannot be told apart share ranks."), caption_justify="left")
     rows.add_column(t("model"))
@@ -210,14 +223,14 @@ def ladder(result: Comparison) -> Table:
             rank = f"{rating.best_rank}"
         else:
             rank = t("{first} to {last}", rating.best_rank, rating.worst_rank)
-        bounds = t("{low} to {high}", fixed(rating.low, 0), fixed(rating.high, 0))
-        rows.add_row(rating.model, rank, fixed(rating.points, 0), bounds)
+        bounds = t("{low} to {high}", format_fixed(rating.low, 0), format_fixed(rating.high, 0))
+        rows.add_row(rating.model, rank, format_fixed(rating.points, 0), bounds)
     return rows
 
 
-def about_judge(result: Comparison) -> str:
+def summarize_judge(result: Comparison) -> str:
     """Return the judge's diagnostics, such as its position and length bias, as one line."""
-    from preftune.evaluation.reports.versus import about_judge as rows_about
+    from preftune.evaluation.reports.versus import format_judge_rows as rows_about
 
     rows = rows_about(result.standings, result.verdicts)
     return t("The judge: {rows}", listed((t("{name:a}: {value}", name, value) for name, _, value in rows), "; "))

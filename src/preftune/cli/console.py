@@ -5,30 +5,30 @@ from __future__ import annotations
 import sys
 
 from preftune.errors import UserError, UserErrors
-from preftune.language import Message, spoken, to_json
+from preftune.language import Message, message_to_json, translate_for_terminal
 from preftune.runs.console import progress_console, results_console
-from preftune.runs.progress import tell
+from preftune.runs.progress import emit_event
 
-__all__ = ["complain", "progress_console", "results_console", "say"]
+__all__ = ["print_error", "print_result", "progress_console", "results_console"]
 
 
-def say(text: str) -> None:
+def print_result(text: str) -> None:
     """Print a result to stdout. A `Message` is translated into the terminal's language; other text is unchanged."""
     if isinstance(text, Message):
-        text = spoken(text)
+        text = translate_for_terminal(text)
     sys.stdout.write(text.rstrip("\n") + "\n")
     sys.stdout.flush()  # a closed pipe (`| head`) raises here and not at exit
 
 
-def complain(trouble: str | UserError) -> None:
+def print_error(trouble: str | UserError) -> None:
     """Print `preftune: message` to stderr as a single red line, or one such line for each of several errors."""
     from rich.console import Console
 
     if isinstance(trouble, UserErrors):
         for error in trouble.errors:
-            complain(error)
+            print_error(error)
         return
     message = trouble.message if isinstance(trouble, UserError) else trouble
-    tell(error=to_json(message))
-    line = " ".join(spoken(message).split())
+    emit_event(error=message_to_json(message))
+    line = " ".join(translate_for_terminal(message).split())
     Console(stderr=True, highlight=False, soft_wrap=True).print(f"preftune: {line}", style="red", markup=False)

@@ -12,20 +12,20 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from preftune.cli.api.compare import names_of
-from preftune.data.facts import Facts, open_facts, sources
-from preftune.data.images import IMAGES, MARK, open_image
+from preftune.cli.api.compare import shorten_model_names
+from preftune.data.facts import Retriever, get_context_sources, open_retriever
+from preftune.data.images import IMAGE_PLACEHOLDER, IMAGES, open_image
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
-from preftune.judges.backed import backed
+from preftune.judges.backed import replace_if_ungrounded
 from preftune.language import t
 from preftune.models.policy import LanguageModel
-from preftune.sampling.sampling import Sampling
-from preftune.sampling.talk import answer, open_model
+from preftune.sampling.sampling import SamplingParams
+from preftune.sampling.talk import load_chat_model, stream_reply
 
 
 @dataclass
-class Speaker:
+class ChatSession:
     """A model with its conversation history."""
 
     name: str
@@ -36,7 +36,7 @@ class Speaker:
 
 def chat(
     models: Sequence[str],
-    sampling: Sampling,
+    sampling: SamplingParams,
     seed: int = 0,
     system: str = "",
     images: Sequence[str] = (),
@@ -50,12 +50,12 @@ def chat(
     console = Console()
     documents = None
     if facts:
-        documents = open_facts(facts)
+        documents = open_retriever(facts)
         for notice in documents.notices:
             console.print(notice, style="yellow", soft_wrap=True, markup=False)
     for image in images:
         open_image(image)  # fail before the models are loaded
-    speakers = _load_speakers(models, console)
+    speakers = _open_sessions(models, console)
     if sys.stdin.isatty():
         console.print("Write a message. An empty line starts a new conversation; Ctrl-D leaves.", style="dim")
     initial_turns = [Message("system", system)] if system.strip() else []
@@ -70,29 +70,29 @@ def chat(
             return 0
         message = Message("user", text)
         if images and speakers[0].turns == initial_turns:
-            message = Message("user", MARK * len(images) + text, {IMAGES: images})
-        truncated = text.strip() and _reply(message, speakers, sampling, seed, console, documents)
+            message = Message("user", IMAGE_PLACEHOLDER * len(images) + text, {IMAGES: images})
+        truncated = text.strip() and _stream_replies(message, speakers, sampling, seed, console, documents)
         if truncated and sys.stdin.isatty():
             console.print(
                 t("Cut after {n} tokens; --max-new-tokens allows more.", sampling.max_new_tokens), style="dim"
             )
 
 
-def _load_speakers(models: Sequence[str], console: Console) -> list[Speaker]:
+def _open_sessions(models: Sequence[str], console: Console) -> list[ChatSession]:
     speakers = []
-    for name, model in zip(names_of(models), models, strict=True):
+    for name, model in zip(shorten_model_names(models), models, strict=True):
         with console.status(t("loading {name}", name)):
-            speakers.append(Speaker(name, *open_model(model)))
+            speakers.append(ChatSession(name, *load_chat_model(model)))
     return speakers
 
 
-def _reply(
+def _stream_replies(
     message: Message,
-    speakers: Sequence[Speaker],
-    sampling: Sampling,
+    speakers: Sequence[ChatSession],
+    sampling: SamplingParams,
     seed: int,
     console: Console,
-    documents: Facts | None,
+    documents: Retriever | None,
 ) -> bool:
     """Stream each model's answer to the terminal. Return whether any answer was truncated.
 
@@ -101,18 +101,18 @@ def _reply(
     truncated = False
     source_names: dict[str, None] = {}  # an ordered set
     names = [speaker.name for speaker in speakers]
-    display = _plain() if len(speakers) == 1 else _columns(names, console)
+    display = _open_plain_writer() if len(speakers) == 1 else _open_column_writers(names, console)
     with display as writers:
         for speaker, write in zip(speakers, writers, strict=True):
             speaker.turns.append(message)
-            turns = documents.tell(speaker.turns) if documents else speaker.turns
-            source_names |= dict.fromkeys(sources(turns[0]))
+            turns = documents.add_context(speaker.turns) if documents else speaker.turns
+            source_names |= dict.fromkeys(get_context_sources(turns[0]))
             if documents:
-                reply = answer(speaker.policy, speaker.tokenizer, turns, sampling, seed, lambda _: None)
-                text = backed(documents, turns, reply.text)
+                reply = stream_reply(speaker.policy, speaker.tokenizer, turns, sampling, seed, lambda _: None)
+                text = replace_if_ungrounded(documents, turns, reply.text)
                 write(text)
             else:
-                reply = answer(speaker.policy, speaker.tokenizer, turns, sampling, seed, write)
+                reply = stream_reply(speaker.policy, speaker.tokenizer, turns, sampling, seed, write)
                 text = reply.text
             speaker.turns.append(Message("assistant", text))
             truncated |= reply.cut
@@ -124,7 +124,7 @@ def _reply(
 
 
 @contextmanager
-def _plain() -> Iterator[list[Callable[[str], None]]]:
+def _open_plain_writer() -> Iterator[list[Callable[[str], None]]]:
     """Yield the writer for a single model: unformatted, so that programs can read the output."""
 
     def write(piece: str) -> None:
@@ -136,7 +136,7 @@ def _plain() -> Iterator[list[Callable[[str], None]]]:
 
 
 @contextmanager
-def _columns(names: Sequence[str], console: Console) -> Iterator[list[Callable[[str], None]]]:
+def _open_column_writers(names: Sequence[str], console: Console) -> Iterator[list[Callable[[str], None]]]:
     """Yield a writer for each model, which appends to its column of a live table."""
     texts = [Text() for _ in names]
     table = Table(expand=True, box=None)
@@ -144,12 +144,12 @@ def _columns(names: Sequence[str], console: Console) -> Iterator[list[Callable[[
         table.add_column(Text(name), ratio=1)
     table.add_row(*texts)
     with Live(table, console=console, vertical_overflow="visible"):
-        yield [_appending(text) for text in texts]
+        yield [_make_text_writer(text) for text in texts]
     if not console.is_terminal:
         console.line()
 
 
-def _appending(text: Text) -> Callable[[str], None]:
+def _make_text_writer(text: Text) -> Callable[[str], None]:
     def write(piece: str) -> None:
         text.append(piece)
 

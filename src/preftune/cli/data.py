@@ -13,29 +13,29 @@ from rich.table import Table
 from rich.text import Text
 
 from preftune.cli import options
-from preftune.cli.commands import Commands, examples
+from preftune.cli.commands import CommandGroup, format_examples
 from preftune.cli.console import results_console
-from preftune.data.dataset import SKIP
+from preftune.data.dataset import SKIP_HINT
 from preftune.data.formats import FORMATS, PROMPT_FORMATS, TARGETS, Dataset, read, read_prompts, write
 from preftune.data.formats.grouping import group_scored_rows
-from preftune.data.formats.identity import about_joined
+from preftune.data.formats.identity import describe_merge
 from preftune.data.formats.recognise import OnlyPrompts
-from preftune.data.formats.summary import Lengths, Summary, summarise
-from preftune.data.formats.tools import readable
+from preftune.data.formats.summary import DatasetSummary, LengthStatistics, summarise_dataset
+from preftune.data.formats.tools import render_turn_text
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.language import listed, speaking, spoken, t
+from preftune.language import listed, t, translate_for_terminal, use_language
 
-app = Commands(
+app = CommandGroup(
     no_args_is_help=True,
     help="Show what is in a data file, or convert it to another format.",
-    epilog=examples("preftune data show pairs.jsonl", "preftune data convert pairs.jsonl out.jsonl --to trl"),
+    epilog=format_examples("preftune data show pairs.jsonl", "preftune data convert pairs.jsonl out.jsonl --to trl"),
 )
 
-_ROWS_LISTED = 10
-_TEXT_SHOWN = 600
+_MAX_DROPPED_ROWS_SHOWN = 10
+_MAX_CHARACTERS_SHOWN = 600
 # Control characters in the data could be escape sequences for the terminal.
-_CONTROL = {code: "�" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
+_CONTROL_CHARACTERS = {code: "�" for code in (*range(32), *range(127, 160)) if chr(code) not in "\n\t"}
 
 Source = Annotated[
     list[str],
@@ -56,21 +56,23 @@ def show(
 
     Example: preftune data show pairs.jsonl
     """
-    dataset = _read(source, format=format, on_error="skip", limit=limit, columns=columns)
+    dataset = _read_records_or_prompts(source, format=format, on_error="skip", limit=limit, columns=columns)
     console = results_console(highlight=False)
-    with speaking():
+    with use_language():
         about = listed((t((FORMATS | PROMPT_FORMATS)[name].about) for name in dataset.format.split(", ")), "; ")
         console.print(
-            Text.assemble((_clean(", ".join(source)), "bold"), t(": {format}, {about}", dataset.format, about))
+            Text.assemble(
+                (_sanitize_for_terminal(", ".join(source)), "bold"), t(": {format}, {about}", dataset.format, about)
+            )
         )
         for line in dataset.account.lines():
-            console.print(Text(_clean(t(line))), soft_wrap=True)
-        console.print(_counts(dataset, summarise(dataset)))
+            console.print(Text(_sanitize_for_terminal(t(line))), soft_wrap=True)
+        console.print(_build_summary_table(dataset, summarise_dataset(dataset)))
         if dataset.dropped:
-            console.print(_dropped(dataset))
+            console.print(_render_dropped_rows(dataset))
         step = max(1, len(dataset.examples) // records) if records else 1
         for example in dataset.examples[::step][:records]:
-            console.print(_record(example))
+            console.print(_render_record(example))
     console.print(Text(f"sha256 {dataset.sha256}", style="dim"))
 
 
@@ -103,10 +105,10 @@ def convert(
     console = results_console(highlight=False)
 
     def say(line: str) -> None:
-        console.print(Text(_clean(spoken(line))), soft_wrap=True)
+        console.print(Text(_sanitize_for_terminal(translate_for_terminal(line))), soft_wrap=True)
 
     if joined:
-        say(about_joined(dataset.examples, joined))
+        say(describe_merge(dataset.examples, joined))
     say(
         t("{file}: {format}, {rows:,} rows, {n:,} records", source, dataset.format, dataset.rows, len(dataset.examples))
     )
@@ -119,7 +121,7 @@ def convert(
         say(line)
 
 
-def _read(source: list[str], **options: Any) -> Dataset:
+def _read_records_or_prompts(source: list[str], **options: Any) -> Dataset:
     """Read the records, or only the prompts if the file has no responses, as online methods do."""
     try:
         return read(source, images=True, **options)
@@ -127,11 +129,11 @@ def _read(source: list[str], **options: Any) -> Dataset:
         return read_prompts(source, images=True, **options)
 
 
-def _clean(text: str) -> str:
-    return text.encode("utf-8", "replace").decode("utf-8").translate(_CONTROL)
+def _sanitize_for_terminal(text: str) -> str:
+    return text.encode("utf-8", "replace").decode("utf-8").translate(_CONTROL_CHARACTERS)
 
 
-def _counts(dataset: Dataset, summary: Summary) -> Table:
+def _build_summary_table(dataset: Dataset, summary: DatasetSummary) -> Table:
     table = Table(show_header=False, box=None, padding=(0, 2, 0, 0))
     table.add_column(style="bold", no_wrap=True)
     table.add_column()
@@ -139,8 +141,8 @@ def _counts(dataset: Dataset, summary: Summary) -> Table:
         t("rows"),
         t("{all:,} = {used:,} usable + {n:,} unusable", dataset.rows, len(dataset.examples), len(dataset.dropped)),
     )
-    table.add_row(t("prompts"), t("{n:,} different, {kinds}", summary.prompts, _turns(summary)))
-    table.add_row(t("responses"), t("{n} per record", _numbers(summary.responses_per_example)))
+    table.add_row(t("prompts"), t("{n:,} different, {kinds}", summary.prompts, _describe_prompt_kinds(summary)))
+    table.add_row(t("responses"), t("{n} per record", _format_histogram(summary.responses_per_example)))
     if summary.strict_pairs or summary.tied:
         length_bias = ""
         if summary.better_longer is not None:
@@ -154,22 +156,22 @@ def _counts(dataset: Dataset, summary: Summary) -> Table:
         table.add_row(t("scores"), t("{n:,} responses", summary.scored))
     duplicates = t("{n:,} records with the same prompt and responses as an earlier one", summary.repeated_examples)
     table.add_row(t("repeated"), duplicates)
-    table.add_row(t("prompt length"), _lengths(summary.prompt_lengths))
+    table.add_row(t("prompt length"), _format_lengths(summary.prompt_lengths))
     if summary.response_lengths:
-        table.add_row(t("response length"), _lengths(summary.response_lengths))
+        table.add_row(t("response length"), _format_lengths(summary.response_lengths))
     return table
 
 
-def _turns(summary: Summary) -> str:
+def _describe_prompt_kinds(summary: DatasetSummary) -> str:
     kinds = []
     if summary.plain_prompts:
         kinds.append(t("{n:,} plain strings", summary.plain_prompts))
     if summary.turns_per_prompt:
-        kinds.append(t("{n} turns", _numbers(summary.turns_per_prompt)))
+        kinds.append(t("{n} turns", _format_histogram(summary.turns_per_prompt)))
     return listed(kinds)
 
 
-def _numbers(histogram: Mapping[int, int]) -> str:
+def _format_histogram(histogram: Mapping[int, int]) -> str:
     """Format a histogram as `2`, or as `1 to 5 (mostly 2)` if it has several values."""
     if len(histogram) == 1:
         return str(next(iter(histogram)))
@@ -177,42 +179,46 @@ def _numbers(histogram: Mapping[int, int]) -> str:
     return t("{least} to {most} (mostly {usual})", min(histogram), max(histogram), mode)
 
 
-def _lengths(lengths: Lengths) -> str:
+def _format_lengths(lengths: LengthStatistics) -> str:
     template = "{least:,} to {most:,} characters, median {median:,}, mean {mean:,.0f}, 95% within {p95:,}"
     return t(template, lengths.least, lengths.most, lengths.median, lengths.mean, lengths.p95)
 
 
-def _dropped(dataset: Dataset) -> Group:
-    lines = [Text(t("{n:,} rows cannot be used. Correct them, or {skip}", len(dataset.dropped), SKIP), style="yellow")]
-    lines += [Text(_clean(f"  {line}")) for line in dataset.losses()]
-    lines += [Text(_clean(f"  {row}"), style="dim") for row in dataset.dropped[:_ROWS_LISTED]]
-    if len(dataset.dropped) > _ROWS_LISTED:
-        lines.append(Text(t("  and {n:,} more", len(dataset.dropped) - _ROWS_LISTED), style="dim"))
+def _render_dropped_rows(dataset: Dataset) -> Group:
+    lines = [
+        Text(t("{n:,} rows cannot be used. Correct them, or {skip}", len(dataset.dropped), SKIP_HINT), style="yellow")
+    ]
+    lines += [Text(_sanitize_for_terminal(f"  {line}")) for line in dataset.losses()]
+    lines += [
+        Text(_sanitize_for_terminal(f"  {row}"), style="dim") for row in dataset.dropped[:_MAX_DROPPED_ROWS_SHOWN]
+    ]
+    if len(dataset.dropped) > _MAX_DROPPED_ROWS_SHOWN:
+        lines.append(Text(t("  and {n:,} more", len(dataset.dropped) - _MAX_DROPPED_ROWS_SHOWN), style="dim"))
     return Group(*lines)
 
 
-def _record(example: Example) -> Panel:
+def _render_record(example: Example) -> Panel:
     parts = []
     if example.tools:
-        parts.append(_block(t("tools"), ", ".join(str(tool["function"]["name"]) for tool in example.tools)))
+        parts.append(_render_text_block(t("tools"), ", ".join(str(tool["function"]["name"]) for tool in example.tools)))
     if isinstance(example.prompt, str):
-        parts.append(_block(t("prompt"), example.prompt))
+        parts.append(_render_text_block(t("prompt"), example.prompt))
     else:
-        parts += [_block(t(turn.role), readable(turn)) for turn in example.prompt]
+        parts += [_render_text_block(t(turn.role), render_turn_text(turn)) for turn in example.prompt]
     for index, response in enumerate(example.responses, 1):
-        parts.append(_block(_title(index, response), readable(response)))
+        parts.append(_render_text_block(_format_response_title(index, response), render_turn_text(response)))
     if example.reference_answer is not None:
-        parts.append(_block(t("reference answer"), example.reference_answer))
+        parts.append(_render_text_block(t("reference answer"), example.reference_answer))
     return Panel(
         Group(*parts),
-        title=Text(_clean(example.where)),
+        title=Text(_sanitize_for_terminal(example.where)),
         subtitle=Text(example.id),
         title_align="left",
         subtitle_align="right",
     )
 
 
-def _title(index: int, response: Response) -> str:
+def _format_response_title(index: int, response: Response) -> str:
     scores: Mapping[str, float | None]
     if isinstance(response.score, Mapping):
         scores = response.score
@@ -225,7 +231,7 @@ def _title(index: int, response: Response) -> str:
     return t("response {index} ({known})", index, details)
 
 
-def _block(title: str, text: str) -> Text:
-    if len(text) > _TEXT_SHOWN:
-        text = t("{text} ... ({n:,} characters more)", text[:_TEXT_SHOWN], len(text) - _TEXT_SHOWN)
-    return Text.assemble((_clean(t("{title}: ", title)), "bold cyan"), _clean(text))
+def _render_text_block(title: str, text: str) -> Text:
+    if len(text) > _MAX_CHARACTERS_SHOWN:
+        text = t("{text} ... ({n:,} characters more)", text[:_MAX_CHARACTERS_SHOWN], len(text) - _MAX_CHARACTERS_SHOWN)
+    return Text.assemble((_sanitize_for_terminal(t("{title}: ", title)), "bold cyan"), _sanitize_for_terminal(text))

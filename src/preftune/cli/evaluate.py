@@ -10,9 +10,9 @@ import typer
 from preftune.cli import options
 from preftune.cli.api.evaluate import evaluate, require_accuracy_above, require_model_with_accuracy
 from preftune.cli.commands import command
-from preftune.config.missing import must_exist
-from preftune.evaluation.reports.words import interval, quantity
-from preftune.language import speaking, t
+from preftune.config.missing import check_paths_exist
+from preftune.evaluation.reports.words import format_interval, format_quantity
+from preftune.language import t, use_language
 
 if TYPE_CHECKING:
     from rich.table import Table
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     "preftune evaluate runs/reward/final pairs.jsonl --eval-fraction 0.1",
     "preftune evaluate runs/dpo/final held-out.jsonl --reference runs/sft/final --output dpo.json",
 )
-@options.like(evaluate, without=["tokenizer"])
+@options.add_options_from(evaluate, without=["tokenizer"])
 def evaluate_command(
     model: Annotated[
         str,
@@ -43,11 +43,11 @@ def evaluate_command(
     **given: Any,
 ) -> None:
     """Evaluate a model on held-out data."""
-    from preftune.judges.rules import only_scores
+    from preftune.judges.rules import is_non_model_judge
 
-    model_path = None if only_scores(model) else model
+    model_path = None if is_non_model_judge(model) else model
     data_paths = () if given["suite"] == "public" else data
-    must_exist(model=model_path, data=data_paths)
+    check_paths_exist(model=model_path, data=data_paths)
     from preftune.cli.console import progress_console, results_console
 
     more_than = given.pop("more_than")
@@ -57,25 +57,29 @@ def evaluate_command(
     console = results_console(highlight=False)
     from preftune.cli.api.evaluation import Evaluation
 
-    with speaking():
+    with use_language():
         if isinstance(report, Evaluation):
             for notice in report.notices:
                 progress_console().print(notice, style="yellow", soft_wrap=True, markup=False)
-            for line in sentences(report):
+            for line in describe_evaluation(report):
                 console.print(line, soft_wrap=True, markup=False)
-            console.print(table(report.figures, given["level"]))
+            console.print(build_metrics_table(report.figures, given["level"]))
         else:
-            console.print(table(report.figures, given["level"], t("Measured by lm-evaluation-harness. n: questions.")))
+            console.print(
+                build_metrics_table(
+                    report.figures, given["level"], t("Measured by lm-evaluation-harness. n: questions.")
+                )
+            )
     if given["output"]:
         console.print(t("Written to {output}", given["output"]), soft_wrap=True, markup=False)
     if more_than is not None:  # last, so that the metrics are printed even if this fails
         require_accuracy_above(report.figures, more_than, given["level"])
 
 
-def sentences(report: EvaluationReport) -> list[str]:
+def describe_evaluation(report: EvaluationReport) -> list[str]:
     """Return lines that describe what was evaluated, and how many records were dropped and why."""
     from preftune.data.formats.identity import prompt_key
-    from preftune.data.reasons import in_words
+    from preftune.data.reasons import describe_reason
 
     data = report.records
     kind = {
@@ -109,7 +113,9 @@ def sentences(report: EvaluationReport) -> list[str]:
         lines.append(t("  {n} have no preferred response: used only for perplexity and length", report.without_pair))
     for reason, count in data.dropped_by_reason().items():
         places = ", ".join(data.places(reason)[:3])
-        lines.append(t("  {n} left out, {reason}{rest}", count, in_words(reason), f" ({places})" if places else ""))
+        lines.append(
+            t("  {n} left out, {reason}{rest}", count, describe_reason(reason), f" ({places})" if places else "")
+        )
     if data.truncated:
         lines.append(t("  {n} responses cut to --max-length", data.truncated))
     return lines
@@ -121,7 +127,7 @@ _CAPTION = t(
 )
 
 
-def table(found: Sequence[Figure], level: float, caption: str = _CAPTION) -> Table:
+def build_metrics_table(found: Sequence[Figure], level: float, caption: str = _CAPTION) -> Table:
     """Return a table of all metrics, each with its confidence interval and a short explanation."""
     from rich import box
     from rich.table import Table
@@ -134,6 +140,6 @@ def table(found: Sequence[Figure], level: float, caption: str = _CAPTION) -> Tab
     for metric in found:
         estimate = metric.estimate
         title = Text.assemble((t(metric.name), "bold"), "\n", (t(metric.about), "dim"))
-        bounds = interval(estimate.low, estimate.high, metric.unit)
-        rows.add_row(title, quantity(estimate.value, metric.unit), bounds, f"{estimate.n:,}")
+        bounds = format_interval(estimate.low, estimate.high, metric.unit)
+        rows.add_row(title, format_quantity(estimate.value, metric.unit), bounds, f"{estimate.n:,}")
     return rows

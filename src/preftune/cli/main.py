@@ -10,15 +10,15 @@ from typing import Annotated, Any
 
 import typer
 
-from preftune.cli.commands import Commands
-from preftune.cli.words import parse, resolve
-from preftune.config.foreign import COMMANDS
-from preftune.errors import EXIT_NONFINITE, EXIT_SIGINT, EXIT_USER, NonFiniteError, UserError, user_error
+from preftune.cli.commands import CommandGroup
+from preftune.cli.words import parse_arguments, resolve_arguments
+from preftune.config.foreign import FOREIGN_COMMAND_HINTS
+from preftune.errors import EXIT_NONFINITE, EXIT_SIGINT, EXIT_USER, NonFiniteError, UserError, as_user_error
 from preftune.language import listed, t
 
-__all__ = ["app", "parse", "resolve", "run"]
+__all__ = ["app", "parse_arguments", "resolve_arguments", "run"]
 
-_PLACES = {
+_COMMAND_LOCATIONS = {
     "train": "preftune.cli.train:train",
     "check": "preftune.cli.train:check",
     "plan": "preftune.cli.train:plan",
@@ -50,12 +50,12 @@ _PLACES = {
     "export": "preftune.experiments.export.command:export_command",
     "push": "preftune.cli.push:push",
 }
-ON_A_CLUSTER = "preftune.experiments.cluster:train"
+CLUSTER_LAUNCHER = "preftune.experiments.cluster:train_with_ray"
 """The function that `train` calls to launch a run whose config has a `cluster` section."""
 
-app = Commands(
+app = CommandGroup(
     name="preftune",
-    places=_PLACES,
+    places=_COMMAND_LOCATIONS,
     help="Train language models from human feedback.\n\n"
     "To try it with a small model and bundled data:  preftune quickstart\n\n"
     "All commands take options as --key value and as key=value.",
@@ -70,16 +70,16 @@ def _root(
 ) -> None:
     if version:
         from preftune import __version__
-        from preftune.cli.console import say
+        from preftune.cli.console import print_result
 
-        say(f"preftune {__version__}")
+        print_result(f"preftune {__version__}")
     elif ctx.invoked_subcommand is None:
         typer.echo(ctx.get_help())
 
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. A user error is printed as one line on stderr."""
-    from preftune.cli.console import complain, progress_console
+    from preftune.cli.console import print_error, progress_console
     from preftune.runs.signals import Stopped
 
     first, *others = list(sys.argv[1:] if arguments is None else arguments) or [""]
@@ -94,23 +94,23 @@ def run(arguments: Sequence[str] | None = None) -> int:
             progress_console().print(stopped.args[0], soft_wrap=True)
         return stopped.exit_code
     except UserError as error:
-        complain(error)
+        print_error(error)
         return EXIT_USER
     except NonFiniteError as error:
-        complain(error.args[0])
+        print_error(error.args[0])
         return EXIT_NONFINITE
     except (KeyboardInterrupt, typer.Abort):
         return EXIT_SIGINT
     except Exception as error:
-        line = user_error(error) or _usage_error(error)
+        line = as_user_error(error) or _describe_usage_error(error)
         if line is None:
             raise
         if line:
-            complain(line)
+            print_error(line)
         return EXIT_USER
 
 
-def _usage_error(error: Any) -> str | None:
+def _describe_usage_error(error: Any) -> str | None:
     """Return the message for a wrong command or option; None for any other error.
 
     The message is empty for a command group without a subcommand, whose help has already been printed. Errors are
@@ -122,7 +122,7 @@ def _usage_error(error: Any) -> str | None:
         return ""
     context = getattr(error, "ctx", None)
     path = context.command_path if context is not None else "preftune"
-    message = _said(error)
+    message = _translate_typer_error(error)
     if match := re.match(r"No such command '(.+?)'(?:\. Did you mean (.+)\?)?", message):
         from preftune.methods import METHODS
 
@@ -131,8 +131,8 @@ def _usage_error(error: Any) -> str | None:
             return t("No such command '{name}'. Did you mean `preftune train {name}`?", name)
         if os.path.exists(name):
             return t("No such command '{name}'. Did you mean `preftune data show {name}`?", name)
-        if name in COMMANDS:
-            return t("No such command '{name}'. {instead}", name, t(COMMANDS[name]))
+        if name in FOREIGN_COMMAND_HINTS:
+            return t("No such command '{name}'. {instead}", name, t(FOREIGN_COMMAND_HINTS[name]))
         if suggestion:
             message = t("No such command '{name}'. Did you mean {near}?", name, suggestion)
         else:
@@ -140,7 +140,7 @@ def _usage_error(error: Any) -> str | None:
     return listed((message, t("See `{command}`.", f"{path} --help")), " ")
 
 
-def _said(error: Any) -> str:
+def _translate_typer_error(error: Any) -> str:
     """Convert typer's error about an option or argument into a translatable message."""
     if hasattr(error, "possibilities"):
         suggestions = ", ".join(sorted(error.possibilities or ()))

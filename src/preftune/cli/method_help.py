@@ -6,11 +6,11 @@ from typing import Any
 
 from typer.core import TyperCommand
 
-from preftune.cli.words import parse
+from preftune.cli.words import parse_arguments
 from preftune.errors import UserError
-from preftune.language import speaking, t
+from preftune.language import t, use_language
 
-ESSENTIAL = (
+MAIN_SETTINGS = (
     "model",
     "data",
     "output",
@@ -34,35 +34,35 @@ ESSENTIAL = (
 """Settings that most runs set. The help lists them together with the method's specific ones."""
 
 
-class WithMethodHelp(TyperCommand):
+class MethodHelpCommand(TyperCommand):
     """A training command for which `METHOD --help` shows the main settings of that method."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         words = [word for word in args if word not in ("-h", "--help")]
         if len(words) < len(args) and words:
             try:
-                name = parse(words)[0]
+                name = parse_arguments(words)[0]
             except UserError:
                 return super().parse_args(ctx, args)
-            show(name)
+            print_method_help(name)
             ctx.exit()
         return super().parse_args(ctx, args)
 
 
-def show(name: str) -> None:
+def print_method_help(name: str) -> None:
     """Print a method's summary and its main settings."""
     from rich.cells import cell_len, set_cell_size
 
-    from preftune.cli.console import say
-    from preftune.config.schema import keys
-    from preftune.methods import find
+    from preftune.cli.console import print_result
+    from preftune.config.schema import iter_settings
+    from preftune.methods import find_method
 
-    method = find(name)
+    method = find_method(name)
     specific = [f"method.{key}" for key in method.options.__annotations__]
-    rows = [row for row in keys(method.config) if row.key in (*specific, *ESSENTIAL)]
+    rows = [row for row in iter_settings(method.config) if row.key in (*specific, *MAIN_SETTINGS)]
     placeholders = {"model": "smollm2", "data": "FILE", "output": f"runs/{name}", "judge": "REWARD_MODEL"}
     example = " ".join(f"{row.key}={placeholders[row.key]}" for row in rows if row.required)
-    with speaking():
+    with use_language():
         defaults = [t("required") if row.required else row.default for row in rows]
         key_width = max(cell_len(row.key) for row in rows)
         default_width = max(map(cell_len, defaults))
@@ -70,9 +70,11 @@ def show(name: str) -> None:
             f"  {set_cell_size(row.key, key_width)}  {set_cell_size(default, default_width)}  {row.brief}"
             for row, default in zip(rows, defaults, strict=True)
         ]
-        say(t("{title}: {summary}.", t(method.title), t(method.summary)))
-        say(t("Each record needs {needs}.\n\nSettings that matter most, with their defaults:", t(method.needs)))
-        say("\n".join(lines))
-        say(t("\nExample:       {command}", f"preftune train {name} {example}"))
-        say(t("All settings:  {command}", f"preftune config {name}"))
-        say(t("Flags do the same: --lr 1e-5 is lr=1e-5."))
+        print_result(t("{title}: {summary}.", t(method.title), t(method.summary)))
+        print_result(
+            t("Each record needs {needs}.\n\nSettings that matter most, with their defaults:", t(method.needs))
+        )
+        print_result("\n".join(lines))
+        print_result(t("\nExample:       {command}", f"preftune train {name} {example}"))
+        print_result(t("All settings:  {command}", f"preftune config {name}"))
+        print_result(t("Flags do the same: --lr 1e-5 is lr=1e-5."))

@@ -17,29 +17,31 @@ from preftune.language import t
 _ARXIV = re.compile(r"\d{4}\.\d{4,5}")
 
 
-def methods_table() -> str:
+def render_methods_table() -> str:
     """Return all methods as a Markdown table."""
     lines = ["| method | name | data: each record needs | paper | what it does |", "| --- | --- | --- | --- | --- |"]
-    for name, title, needs, paper, summary in method_rows():
-        lines.append(f"| `{name}` | {cell(title)} | {cell(needs)} | {paper_link(paper) or '-'} | {cell(summary)} |")
+    for name, title, needs, paper, summary in iter_method_rows():
+        lines.append(
+            f"| `{name}` | {escape_table_cell(title)} | {escape_table_cell(needs)} | {format_paper_link(paper) or '-'} | {escape_table_cell(summary)} |"
+        )
     return "\n".join(lines) + "\n"
 
 
-def method_rows() -> Iterator[tuple[str, str, str, str, str]]:
+def iter_method_rows() -> Iterator[tuple[str, str, str, str, str]]:
     """Yield each method's name, title, data requirement, paper and summary."""
-    known.add_installed()
+    known.register_installed_methods()
     for name, method in known.METHODS.items():
         yield name, method.title, method.needs, method.paper, method.summary
 
 
-def paper_link(paper: str) -> str:
+def format_paper_link(paper: str) -> str:
     """Return an arXiv id as a Markdown link, and any other citation unchanged."""
     if _ARXIV.fullmatch(paper):
         return f"[{paper}](https://arxiv.org/abs/{paper})"
     return paper
 
 
-def cell(text: str) -> str:
+def escape_table_cell(text: str) -> str:
     """Escape text for a cell of a Markdown table."""
     return text.replace("|", "\\|")
 
@@ -47,17 +49,17 @@ def cell(text: str) -> str:
 @command("preftune methods")
 def methods(markdown: Annotated[bool, typer.Option("--markdown", help="Print the table as Markdown.")] = False) -> None:
     """List the training methods with the data that they need."""
-    from preftune.cli.console import say
+    from preftune.cli.console import print_result
 
     if markdown:
-        say(methods_table())
+        print_result(render_methods_table())
         return
     from rich.table import Table
 
     from preftune.cli.console import results_console
 
     console = results_console(highlight=False)
-    for needs, rows in groupby(method_rows(), key=itemgetter(2)):
+    for needs, rows in groupby(iter_method_rows(), key=itemgetter(2)):
         table = Table.grid(padding=(0, 2, 0, 0))
         table.add_column(style="bold", min_width=max(map(len, known.METHODS)))
         table.add_column(overflow="fold")

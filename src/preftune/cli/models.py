@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from preftune.cli.commands import command
-from preftune.language import of_environment, spoken, t
+from preftune.language import detect_terminal_language, t, translate_for_terminal
 
 GIB = 2**30
 
@@ -26,28 +26,31 @@ def models(
     """Suggest three models, by your language, your time and this computer."""
     from rich.table import Column, Table
 
-    from preftune.cli.console import progress_console, results_console, say
+    from preftune.cli.console import print_result, progress_console, results_console
     from preftune.training import suggested
 
     list_all = as_json and not minutes
     interactive = sys.stdin.isatty() and not as_json
     if interactive and not language:
         language = typer.prompt(
-            spoken(t("Which language shall the model speak? (en, zh, de, ...)")), default=of_environment()
+            translate_for_terminal(t("Which language shall the model speak? (en, zh, de, ...)")),
+            default=detect_terminal_language(),
         )
     if interactive and not minutes:
-        minutes = typer.prompt(spoken(t("How many minutes may a training take here?")), default=30, type=int)
-    language = (language or of_environment()).strip().lower()[:2]
+        minutes = typer.prompt(
+            translate_for_terminal(t("How many minutes may a training take here?")), default=30, type=int
+        )
+    language = (language or detect_terminal_language()).strip().lower()[:2]
     minutes = minutes or 30
-    candidates = suggested.speaking(language)
+    candidates = suggested.list_models_for_language(language)
     with progress_console().status("Measuring this computer"):
-        needs = suggested.measured(candidates)
+        needs = suggested.estimate_requirements(candidates)
     if list_all:
         rows = [*zip(candidates, needs, strict=True)]
     else:
-        rows = suggested.suggest(language, minutes, needs)
+        rows = suggested.suggest_models(language, minutes, needs)
     if as_json:
-        say(json.dumps([asdict(model) | asdict(need) for model, need in rows]))
+        print_result(json.dumps([asdict(model) | asdict(need) for model, need in rows]))
         return
     table = Table(Column("model", no_wrap=True), "download", "licence", "memory", "time here")
     for model, need in rows:

@@ -16,10 +16,10 @@ import typer
 from preftune.config import choices
 
 
-def _columns(text: str) -> dict[str, str]:
-    from preftune.data.tables.columns import parse
+def _parse_columns(text: str) -> dict[str, str]:
+    from preftune.data.tables.columns import parse_columns_option
 
-    return dict(parse(text) or {})
+    return dict(parse_columns_option(text) or {})
 
 
 # ---- reading data
@@ -32,7 +32,7 @@ Columns = Annotated[
     dict[str, str] | None,
     typer.Option(
         "--columns",
-        parser=_columns,
+        parser=_parse_columns,
         metavar="<str>",
         help="Names of the file's columns: '{prompt: question, completion: reply}'.",
     ),
@@ -109,7 +109,7 @@ def split_tools(tools: str | None) -> Sequence[str]:
     return tools.split(",") if tools else ()
 
 
-def like(
+def add_options_from(
     *functions: Callable[..., Any], without: Sequence[str] = ()
 ) -> Callable[[Callable[..., None]], Callable[..., None]]:
     """Return a decorator that adds the parameters of API functions to a command as options, except those in `without`.
@@ -123,13 +123,13 @@ def like(
         declared = _get_named_parameters(signature(command, eval_str=True))
         added: dict[str, Parameter] = {}
         for function in functions:
-            help_texts = dict(_TEXT.findall(getdoc(function) or ""))
+            help_texts = dict(_PARAMETER_HELP.findall(getdoc(function) or ""))
             for name, parameter in _get_named_parameters(signature(function)).items():
                 if name in declared:
                     if declared[name].default is Parameter.empty and parameter.default not in (Parameter.empty, None):
                         declared[name] = declared[name].replace(default=parameter.default)
                 elif name not in added and name not in without:
-                    annotation = _option(function, parameter, help_texts.get(name))
+                    annotation = _build_option(function, parameter, help_texts.get(name))
                     added[name] = parameter.replace(annotation=annotation, kind=Parameter.KEYWORD_ONLY)
         required = []
         optional = []
@@ -144,7 +144,7 @@ def like(
     return decorate
 
 
-_TEXT = re.compile(r"^(\w+): (.+(?:\n  .+)*)", re.MULTILINE)
+_PARAMETER_HELP = re.compile(r"^(\w+): (.+(?:\n  .+)*)", re.MULTILINE)
 """Matches `name: text` in a docstring, with indented continuation lines."""
 
 
@@ -166,7 +166,7 @@ def _resolve_option_type(function: Callable[..., Any], parameter: Parameter) -> 
     return hint
 
 
-def _option(function: Callable[..., Any], parameter: Parameter, help_text: str | None) -> Any:
+def _build_option(function: Callable[..., Any], parameter: Parameter, help_text: str | None) -> Any:
     """Return the `Annotated[type, typer.Option(...)]` for a parameter of an API function."""
     shared = globals().get(parameter.name.title().replace("_", ""))
     if shared is not None:
@@ -186,7 +186,7 @@ def _option(function: Callable[..., Any], parameter: Parameter, help_text: str |
     return Annotated[option_type, option]
 
 
-def _reading(
+def _read_options_signature(
     *,
     format: str = "auto",
     columns: Any = None,
@@ -196,5 +196,5 @@ def _reading(
 ) -> None: ...
 
 
-reads_data = like(_reading)
+add_read_options = add_options_from(_read_options_signature)
 """Decorator that adds the options of `preftune.read` to a command."""

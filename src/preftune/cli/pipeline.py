@@ -27,15 +27,15 @@ from preftune.config.file import Section, refuse
 from preftune.config.run import Text
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.directory import FINAL, free_name
-from preftune.runs.durable import replace_file, sha256_of
+from preftune.runs.directory import FINAL, find_backup_path
+from preftune.runs.durable import file_sha256, write_atomically
 
-STATE = "pipeline.json"
+STATE_FILE = "pipeline.json"
 """The file that records, for each stage, the hash of its inputs and whether it has finished."""
-_STAGE = re.compile(r"\bstage:([A-Za-z0-9][\w.-]*)(/[^\s,\]\"']*)?")
+_STAGE_REFERENCE = re.compile(r"\bstage:([A-Za-z0-9][\w.-]*)(/[^\s,\]\"']*)?")
 
 
-Name = Annotated[str, Field(pattern=r"^[A-Za-z0-9][\w.-]*$")]
+StageName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][\w.-]*$")]
 
 
 class PipelineConfig(Section):
@@ -43,7 +43,7 @@ class PipelineConfig(Section):
 
     output: Text = Field(description="Folder of the pipeline; each stage has a folder in it.")
     shared: dict[str, Any] = Field({}, description="Settings of all trainings.")
-    stages: dict[Name, dict[str, Any] | str] = Field(
+    stages: dict[StageName, dict[str, Any] | str] = Field(
         description="A training, as its settings (`use` is the method; default: the stage's name), "
         "or any other command of Preftune."
     )
@@ -59,20 +59,22 @@ class PipelineConfig(Section):
         return self
 
 
-def load(path: Path) -> PipelineConfig:
+def load_pipeline(path: Path) -> PipelineConfig:
     """Read a pipeline file. Raises UserError with the file and the key if it is invalid."""
     if not path.is_file():
         raise UserError(
             "no such file", where=str(path), fix="Start from recipes/pipeline.yml; `preftune recipes` writes it."
         )
-    if configfile.peek(path, "stages") is None and any(configfile.peek(path, key) for key in ("use", "model", "data")):
-        method = "" if configfile.peek(path, "use") else "METHOD "
+    if configfile.read_top_level_key(path, "stages") is None and any(
+        configfile.read_top_level_key(path, key) for key in ("use", "model", "data")
+    ):
+        method = "" if configfile.read_top_level_key(path, "use") else "METHOD "
         raise UserError(
             "this is the config of one training, and no pipeline",
             where=str(path),
             fix=t("Run preftune train {method}{path}", method, path),
         )
-    return configfile.load(PipelineConfig, path)
+    return configfile.load_config(PipelineConfig, path)
 
 
 @dataclass(frozen=True)
@@ -84,7 +86,7 @@ class PipelineStage:
     reads: tuple[str, ...]
 
 
-def stages(config: PipelineConfig) -> list[PipelineStage]:
+def plan_stages(config: PipelineConfig) -> list[PipelineStage]:
     """Return the commands of a pipeline. Raises UserError if a stage refers to one that has not run yet."""
     planned: list[PipelineStage] = []
     for name, stage in config.stages.items():
@@ -96,7 +98,10 @@ def stages(config: PipelineConfig) -> list[PipelineStage]:
             command_words = ["train", str(settings.pop("use", name))]
             arguments = [f"{key}={json.dumps(value)}" for key, value in settings.items()]
         reads = _find_dependencies(name, arguments, [earlier.name for earlier in planned])
-        words = [*command_words, *(_STAGE.sub(partial(_expand_reference, config), word) for word in arguments)]
+        words = [
+            *command_words,
+            *(_STAGE_REFERENCE.sub(partial(_expand_reference, config), word) for word in arguments),
+        ]
         planned.append(PipelineStage(name, tuple(words), reads))
     return planned
 
@@ -105,7 +110,7 @@ def _find_dependencies(name: str, arguments: Sequence[str], earlier: Sequence[st
     """Return the other stages that the arguments refer to. Raises UserError for one that is not in `earlier`."""
     dependencies = []
     for argument in arguments:
-        for other, _file in _STAGE.findall(argument):
+        for other, _file in _STAGE_REFERENCE.findall(argument):
             if other == name:
                 continue
             if other not in earlier:
@@ -128,30 +133,30 @@ def _expand_reference(config: PipelineConfig, reference: re.Match[str]) -> str:
     return str(folder / FINAL if is_training else folder)
 
 
-def run(config: PipelineConfig, run_command: Callable[[Sequence[str]], int], console: Console) -> int:
+def run_stages(config: PipelineConfig, run_command: Callable[[Sequence[str]], int], console: Console) -> int:
     """Run the unfinished stages with `run_command`. Return the exit code of the first one that fails, or 0.
 
     A stage runs again if its settings, its input files or a stage that it depends on have changed. Its old folder is
     moved aside.
     """
     output = Path(config.output)
-    planned = stages(config)
-    state = _state(output)
+    planned = plan_stages(config)
+    state = _read_state(output)
     keys: dict[str, str] = {}
     for number, stage in enumerate(planned, start=1):
         title = t("{number} of {all}: {name}", number, len(planned), stage.name)
         folder = output / stage.name
-        key = _key(stage, keys)
+        key = _hash_stage_inputs(stage, keys)
         keys[stage.name] = key
         recorded = state.get(stage.name, {})
         if recorded == {"key": key, "finished": True} and folder.exists():
             console.print(t("{title} is finished", title), soft_wrap=True)
             continue
         if recorded.get("key") != key and folder.exists():
-            aside = folder.rename(free_name(folder))
+            aside = folder.rename(find_backup_path(folder))
             console.print(t("{title} has changed; its old results are now in {output}", title, aside), soft_wrap=True)
         folder.mkdir(parents=True, exist_ok=True)
-        _write(output, state, stage.name, {"key": key, "finished": False})
+        _update_state(output, state, stage.name, {"key": key, "finished": False})
         console.print(
             t("\n[bold]{title}[/bold]\npreftune {words}", title, shlex.join(stage.words)),
             soft_wrap=True,
@@ -163,24 +168,24 @@ def run(config: PipelineConfig, run_command: Callable[[Sequence[str]], int], con
                 t("Stage {name} did not end. Repeat the same command to go on from there.", stage.name), soft_wrap=True
             )
             return code
-        _write(output, state, stage.name, {"key": key, "finished": True})
+        _update_state(output, state, stage.name, {"key": key, "finished": True})
         gc.collect()  # reference cycles would keep the stage's models in memory
     console.print(t("\nAll {n} stages are finished: {output}", len(planned), output), soft_wrap=True)
     return 0
 
 
-def _key(stage: PipelineStage, earlier: dict[str, str]) -> str:
+def _hash_stage_inputs(stage: PipelineStage, earlier: dict[str, str]) -> str:
     """Hash a stage's inputs: its arguments, the files that they name, and the keys of the stages that it reads."""
     digest = hashlib.sha256(json.dumps([stage.words, [earlier[name] for name in stage.reads]]).encode())
     for word in re.findall(r"[^\s\"'\[\],{}=]+", " ".join(stage.words)):
         path = Path(word.partition("#")[0])
         if not any(name in path.parts for name in earlier) and path.is_file():
-            digest.update(bytes.fromhex(sha256_of(path)))
+            digest.update(bytes.fromhex(file_sha256(path)))
     return digest.hexdigest()
 
 
-def _state(output: Path) -> dict[str, Any]:
-    path = output / STATE
+def _read_state(output: Path) -> dict[str, Any]:
+    path = output / STATE_FILE
     try:
         state = json.loads(path.read_bytes()) if path.exists() else {}
     except ValueError:
@@ -192,9 +197,9 @@ def _state(output: Path) -> dict[str, Any]:
     return state
 
 
-def _write(output: Path, state: dict[str, Any], name: str, value: dict[str, Any]) -> None:
+def _update_state(output: Path, state: dict[str, Any], name: str, value: dict[str, Any]) -> None:
     state[name] = value
-    replace_file(output / STATE, json.dumps(state, indent=1).encode())
+    write_atomically(output / STATE_FILE, json.dumps(state, indent=1).encode())
 
 
 @command("preftune run recipes/pipeline.yml")
@@ -205,4 +210,4 @@ def run_pipeline(
     from preftune.cli.console import progress_console
     from preftune.cli.main import run as run_command
 
-    raise typer.Exit(run(load(file), run_command, progress_console()))
+    raise typer.Exit(run_stages(load_pipeline(file), run_command, progress_console()))

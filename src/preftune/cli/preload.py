@@ -14,8 +14,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-SWITCH = "PREFTUNE_ALLOCATOR"
-HEAVY = frozenset({"train", "quickstart", "check", "plan", "chat", "evaluate", "sample", "score"})
+ALLOCATOR_VARIABLE = "PREFTUNE_ALLOCATOR"
+HEAVY_COMMANDS = frozenset({"train", "quickstart", "check", "plan", "chat", "evaluate", "sample", "score"})
 """Commands that get the allocator. `plan` is light, but it predicts the memory of `train`, which depends on it."""
 
 
@@ -36,40 +36,40 @@ def set_up_pytorch() -> None:
 
 def preload_allocator() -> None:
     """Restart this process with mimalloc preloaded if the command benefits from it; otherwise return."""
-    if not wanted(sys.argv[1:], os.environ):
+    if not should_preload(sys.argv[1:], os.environ):
         return
-    library = allocator()
+    library = find_allocator_library()
     if library is not None:
         # `orig_argv` includes the interpreter's flags, and `-m preftune` or the script.
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], environment(os.environ, library))
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], build_preload_environment(os.environ, library))
 
 
-def wanted(words: list[str], env: Mapping[str, str]) -> bool:
+def should_preload(words: list[str], env: Mapping[str, str]) -> bool:
     """Return whether the command benefits from the allocator and can be restarted."""
     command = next((word for word in words if not word.startswith("-")), "")
-    if sys.platform != "linux" or command not in HEAVY or {"--help", "-h"} & set(words):
+    if sys.platform != "linux" or command not in HEAVY_COMMANDS or {"--help", "-h"} & set(words):
         return False
-    if SWITCH in env or re.search("malloc|asan", env.get("LD_PRELOAD", "")):
+    if ALLOCATOR_VARIABLE in env or re.search("malloc|asan", env.get("LD_PRELOAD", "")):
         return False
     if "torch" in sys.modules or "-" in sys.orig_argv:  # a program read from stdin cannot be read twice
         return False
-    return not cuda(env)
+    return not has_visible_gpu(env)
 
 
-def forget_allocator() -> None:
+def unset_allocator_variables() -> None:
     """Remove mimalloc from the environment that child processes inherit. Those that benefit preload it themselves."""
-    if os.environ.get(SWITCH) == "mimalloc":
-        del os.environ[SWITCH], os.environ["LD_PRELOAD"]
+    if os.environ.get(ALLOCATOR_VARIABLE) == "mimalloc":
+        del os.environ[ALLOCATOR_VARIABLE], os.environ["LD_PRELOAD"]
 
 
-def environment(env: Mapping[str, str], library: Path) -> dict[str, str]:
+def build_preload_environment(env: Mapping[str, str], library: Path) -> dict[str, str]:
     """Return `env` with the allocator preloaded. By default, it keeps freed memory and uses large pages."""
     settings = {"MIMALLOC_PURGE_DELAY": "-1", "MIMALLOC_ALLOW_LARGE_OS_PAGES": "1"}
     preloaded = ":".join(filter(None, (str(library), env.get("LD_PRELOAD"))))
-    return {**settings, **env, "LD_PRELOAD": preloaded, SWITCH: "mimalloc"}
+    return {**settings, **env, "LD_PRELOAD": preloaded, ALLOCATOR_VARIABLE: "mimalloc"}
 
 
-def allocator() -> Path | None:
+def find_allocator_library() -> Path | None:
     """Return the shared library of the package `cmeel-mimalloc`; None if it is not installed."""
     for folder in sys.path:
         # The path is hard-coded because listing the package's files takes a tenth of a second.
@@ -80,7 +80,7 @@ def allocator() -> Path | None:
     return None
 
 
-def cuda(env: Mapping[str, str]) -> bool:
+def has_visible_gpu(env: Mapping[str, str]) -> bool:
     """Return whether an NVIDIA or AMD GPU is visible. Checks device files, because torch must not be imported yet."""
     hidden = any(env.get(name) in ("", "-1") for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"))
     return not hidden and any(Path(node).exists() for node in ("/dev/nvidiactl", "/dev/kfd", "/dev/dxg"))

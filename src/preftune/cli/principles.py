@@ -17,21 +17,23 @@ from preftune.language import t
 if TYPE_CHECKING:
     from preftune.data.formats import Dataset
 
-_MODEL = typer.Option(
+_MODEL_OPTION = typer.Option(
     help="A folder, a Hub id, smollm2, or https://HOST/v1#MODEL for an OpenAI-compatible API.", show_default=False
 )
-_FILE = typer.Option("--principles", help="File of principles, such as recipes/principles.yml.", show_default=False)
+_PRINCIPLES_OPTION = typer.Option(
+    "--principles", help="File of principles, such as recipes/principles.yml.", show_default=False
+)
 
 
 @command("preftune revise prompts.jsonl --model smollm2 --principles recipes/principles.yml --output revised.jsonl")
-@options.reads_data
+@options.add_read_options
 def revise(
     files: Annotated[
         list[str],
         typer.Argument(metavar="FILE...", help="Prompts; responses in these files are ignored.", show_default=False),
     ],
-    model: Annotated[str, _MODEL],
-    principles: Annotated[Path, _FILE],
+    model: Annotated[str, _MODEL_OPTION],
+    principles: Annotated[Path, _PRINCIPLES_OPTION],
     output: options.Output,
     rounds: Annotated[int, typer.Option(min=1, help="Rounds of critique and revision.")] = 2,
     temperature: options.Temperature = 0.7,
@@ -42,31 +44,34 @@ def revise(
 ) -> None:
     """Have a model critique and revise responses by principles (constitutional AI). A stopped command continues."""
     from preftune.cli.console import progress_console
-    from preftune.config.principles import load
+    from preftune.config.principles import load_principles
     from preftune.data import formats
     from preftune.errors import UserError
-    from preftune.judges.completion import reasons_of
+    from preftune.judges.completion import summarize_incomplete_replies
     from preftune.judges.principles.chat import open_chat
-    from preftune.judges.principles.revise import revise as run
-    from preftune.sampling.journal import partial, refuse_existing, work_through
-    from preftune.sampling.sampling import Sampling
+    from preftune.judges.principles.revise import critique_and_revise as run
+    from preftune.sampling.journal import open_partial_journal, reject_existing_file, work_through
+    from preftune.sampling.sampling import SamplingParams
 
-    constitution = load(principles)
-    sampling = Sampling(max_new_tokens, temperature)
-    refuse_existing(formats.writable(output))
-    data = _read(formats.read_prompts, files, **reading)
+    constitution = load_principles(principles)
+    sampling = SamplingParams(max_new_tokens, temperature)
+    reject_existing_file(formats.require_writable_path(output))
+    data = _read_in_one_process(formats.read_prompts, files, **reading)
     header = {"revisions": rounds, "seed": seed, "temperature": temperature, "max_new_tokens": max_new_tokens}
-    header |= _facts(data, model, principles)
+    header |= _describe_inputs(data, model, principles)
     console = progress_console()
-    with partial(output, header) as journal, open_chat(model, sampling, precision=precision, console=console) as chat:
+    with (
+        open_partial_journal(output, header) as journal,
+        open_chat(model, sampling, precision=precision, console=console) as chat,
+    ):
         revise_all = functools.partial(run, data.examples, chat, constitution, rounds, journal, seed=seed)
         records = work_through(revise_all, console, "answers", len(data.examples) * (2 * rounds + 1))
         revised = [record for record in records if len(record.responses) > 1]
-        reasons = reasons_of(line.get("why", "") for line in journal.samples())
+        reasons = summarize_incomplete_replies(line.get("why", "") for line in journal.samples())
         if not revised:
             raise UserError(
                 t("no record has a whole revision: of the model's answers {reasons}", reasons),
-                where=_name(model),
+                where=_get_annotator_name(model),
                 fix="Raise --max-new-tokens, or choose another model.",
             )
         formats.write(revised, output)
@@ -81,15 +86,15 @@ def revise(
 
 
 @command("preftune label samples.jsonl --model smollm2 --principles recipes/principles.yml --output labelled.jsonl")
-@options.reads_data
+@options.add_read_options
 def label(
     files: Annotated[
         list[str],
         typer.Argument(metavar="FILE...", help="Records with two or more responses each.", show_default=False),
     ],
     output: options.Output,
-    model: Annotated[str | None, _MODEL] = None,
-    principles: Annotated[Path | None, _FILE] = None,
+    model: Annotated[str | None, _MODEL_OPTION] = None,
+    principles: Annotated[Path | None, _PRINCIPLES_OPTION] = None,
     by_people: Annotated[
         bool,
         typer.Option(
@@ -125,7 +130,7 @@ def label(
     from preftune.errors import UserError
 
     if by_people:
-        _teach(files, output, eval_fraction, reading)
+        _write_judge_training_data(files, output, eval_fraction, reading)
         return
     if eval_fraction is not None:
         raise UserError("only --by-people leaves prompts out", where="--eval-fraction")
@@ -133,16 +138,16 @@ def label(
         what = "--model is missing" if model is None else "--principles is missing"
         raise UserError(what, fix="Or write --by-people: then no model is asked.")
     from preftune.cli.console import progress_console
-    from preftune.config.principles import load
+    from preftune.config.principles import load_principles
     from preftune.data import formats
     from preftune.judges.principles.chat import open_chat
-    from preftune.judges.principles.label import label as run
-    from preftune.sampling.journal import partial, refuse_existing, work_through
-    from preftune.sampling.sampling import Sampling
+    from preftune.judges.principles.label import label_preferences as run
+    from preftune.sampling.journal import open_partial_journal, reject_existing_file, work_through
+    from preftune.sampling.sampling import SamplingParams
 
-    constitution = load(principles)
-    refuse_existing(formats.writable(output))
-    data = _read(formats.read, files, **reading)
+    constitution = load_principles(principles)
+    reject_existing_file(formats.require_writable_path(output))
+    data = _read_in_one_process(formats.read, files, **reading)
     pair_count = sum(math.comb(len(example.responses), 2) for example in data.examples)
     if not pair_count:
         raise UserError(
@@ -151,12 +156,17 @@ def label(
             fix="Sample several with `preftune sample MODEL -n 4`.",
         )
     console = progress_console()
-    header = {"labels": 1, "seed": seed, "one_order": one_order, **_facts(data, model, principles)}
+    header = {"labels": 1, "seed": seed, "one_order": one_order, **_describe_inputs(data, model, principles)}
     with (
-        partial(output, header) as journal,
-        open_chat(model, Sampling(512, 0.0), precision=precision, console=console) as chat,
+        open_partial_journal(output, header) as journal,
+        open_chat(model, SamplingParams(512, 0.0), precision=precision, console=console) as chat,
     ):
-        settings: dict[str, Any] = {"name": _name(model), "clamp": clamp, "both_orders": not one_order, "seed": seed}
+        settings: dict[str, Any] = {
+            "name": _get_annotator_name(model),
+            "clamp": clamp,
+            "both_orders": not one_order,
+            "seed": seed,
+        }
         label_all = functools.partial(run, data.examples, chat, constitution, journal, **settings)
         result = work_through(label_all, console, "questions", pair_count if one_order else 2 * pair_count)
         if not result.examples:
@@ -173,16 +183,18 @@ def label(
     console.print(t(template, output, result.pairs - result.unclear, unclear, bias), soft_wrap=True)
 
 
-def _teach(files: list[str], output: Path, eval_fraction: float | None, reading: dict[str, Any]) -> None:
+def _write_judge_training_data(
+    files: list[str], output: Path, eval_fraction: float | None, reading: dict[str, Any]
+) -> None:
     """Write the judge's questions with the annotators' choices as answers: training data for an LLM judge."""
     from preftune.cli.console import progress_console
     from preftune.data import formats
-    from preftune.data.held_out import split
+    from preftune.data.held_out import split_examples
     from preftune.errors import UserError
-    from preftune.evaluation.outcomes import questions
+    from preftune.evaluation.outcomes import build_judge_training_examples
 
-    examples = _read(formats.read, files, **reading).examples
-    records = questions(split(examples, eval_fraction)[0] if eval_fraction else examples)
+    examples = _read_in_one_process(formats.read, files, **reading).examples
+    records = build_judge_training_examples(split_examples(examples, eval_fraction)[0] if eval_fraction else examples)
     if not records:
         raise UserError("no record has two responses of which people prefer one", where=files[0])
     formats.write(records, output)
@@ -193,22 +205,22 @@ def _teach(files: list[str], output: Path, eval_fraction: float | None, reading:
     )
 
 
-def _read(read: Callable[..., Dataset], files: list[str], **options: Any) -> Dataset:
+def _read_in_one_process(read: Callable[..., Dataset], files: list[str], **options: Any) -> Dataset:
     from preftune.runs.distributed import require_one_process
 
     require_one_process("this command")
     return read(files, **options)
 
 
-def _name(model: str) -> str:
+def _get_annotator_name(model: str) -> str:
     """Return the model's name as an annotator, without the API's address and the variable that holds its key."""
     return model.partition("#")[2].partition(",")[0] if "://" in model else model
 
 
-def _facts(data: Dataset, model: str, principles: Path) -> dict[str, Any]:
+def _describe_inputs(data: Dataset, model: str, principles: Path) -> dict[str, Any]:
     """Return the inputs that the answers depend on. Partial results are resumed only if these match."""
-    from preftune.runs.durable import sha256_of
+    from preftune.runs.durable import file_sha256
     from preftune.runs.manifest import without_secrets
 
     address = without_secrets(model.partition(",")[0])
-    return {"data": data.sha256, "model": address, "records": len(data.examples), "principles": sha256_of(principles)}
+    return {"data": data.sha256, "model": address, "records": len(data.examples), "principles": file_sha256(principles)}

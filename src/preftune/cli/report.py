@@ -23,15 +23,15 @@ def report(
     language: options.Language = None,
 ) -> None:
     """Write the report.html of a run again, or compare several runs on one page."""
-    from preftune.cli.console import say
-    from preftune.language import speaking
+    from preftune.cli.console import print_result
+    from preftune.language import use_language
 
-    with speaking(language):
+    with use_language(language):
         if len(runs) == 1 and output is None:
-            from preftune.evaluation.reports.page import write
+            from preftune.evaluation.reports.page import write_run_report
 
-            say(str(write(runs[0])))
+            print_result(str(write_run_report(runs[0])))
         else:
             from preftune.evaluation.reports.compare import write_comparison
 
-            say(str(write_comparison(runs, output)))
+            print_result(str(write_comparison(runs, output)))

@@ -9,7 +9,7 @@ import typer
 from preftune.cli import options
 from preftune.cli.api.sampling import converse, sample
 from preftune.cli.commands import command
-from preftune.config.missing import must_exist
+from preftune.config.missing import check_paths_exist
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     "preftune sample smollm2 --prompts sample:hh_pairs -n 4 --output samples.jsonl",
     "preftune sample runs/sft/final --prompts prompts.jsonl -n 8 --temperature 0.7 --output samples.jsonl",
 )
-@options.like(sample, converse, without=["vllm", "tokenizer"])
+@options.add_options_from(sample, converse, without=["vllm", "tokenizer"])
 def sample_command(
     model: options.AnyModel,
     prompts: options.Prompts,
@@ -45,8 +45,8 @@ def sample_command(
     **given: Any,
 ) -> None:
     """Sample N responses to each prompt and save them with their log-probabilities. A stopped command continues."""
-    must_exist(model=model, data=prompts)
-    server = _vllm(engine, vllm_python, vllm_url, vllm_remote, vllm_argument)
+    check_paths_exist(model=model, data=prompts)
+    server = _build_vllm_config(engine, vllm_python, vllm_url, vllm_remote, vllm_argument)
     from preftune.cli.console import progress_console
 
     converse(
@@ -62,7 +62,7 @@ def sample_command(
     progress_console().print(f"[bold]{output}[/bold]", soft_wrap=True)
 
 
-def _vllm(
+def _build_vllm_config(
     engine: str, python: str | None, urls: list[str] | None, remote: bool, arguments: list[str] | None
 ) -> VllmConfig | None:
     """Return the vLLM server's config, or None for the local engine."""
@@ -71,7 +71,7 @@ def _vllm(
 
     settings = {"python": python, "urls": urls or [], "remote": remote, "arguments": arguments or []}
     if engine == "vllm":
-        return configfile.load(VllmConfig, None, base=settings)
+        return configfile.load_config(VllmConfig, None, base=settings)
     for name, value in settings.items():
         if value:
             flag = f"--vllm-{name.rstrip('s')}"

@@ -7,14 +7,14 @@ from typing import Any
 from preftune.cli import options
 from preftune.cli.api.scoring import score
 from preftune.cli.commands import command
-from preftune.config.missing import must_exist
+from preftune.config.missing import check_paths_exist
 
 
 @command("preftune score samples.jsonl --judge runs/reward/final --output scored.jsonl")
-@options.like(score)
+@options.add_options_from(score)
 def score_command(data: options.Files, output: options.Output, **given: Any) -> None:
     """Add a judge's score to every response. A stopped command continues."""
-    must_exist(judge=given["judge"], data=data)
+    check_paths_exist(judge=given["judge"], data=data)
     from preftune.cli.console import progress_console
 
     score(data, output=output, **given)

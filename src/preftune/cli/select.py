@@ -10,21 +10,21 @@ import numpy as np
 import typer
 
 from preftune.cli import options
-from preftune.cli.commands import Commands, examples
+from preftune.cli.commands import CommandGroup, format_examples
 from preftune.cli.console import progress_console
 from preftune.data import formats
-from preftune.data.formats.identity import about_joined, together
+from preftune.data.formats.identity import describe_merge, merge_records_by_prompt
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.judges import selection
 from preftune.judges.answers import final_answer
-from preftune.judges.selection import PAIRINGS, Selected, best_of_n_curve, in_words
+from preftune.judges.selection import PAIRINGS, SelectionResult, best_of_n_curve, format_best_of_n_curve
 from preftune.language import listed, t
 
-app = Commands(
+app = CommandGroup(
     no_args_is_help=True,
     help="Make training data from scored responses: best, top, threshold, raft, rso or pairs.",
-    epilog=examples(
+    epilog=format_examples(
         "preftune select best scored.jsonl --output sft.jsonl",
         "preftune select rso scored.jsonl --count 8 --beta 0.5 --output accepted.jsonl",
         "preftune select pairs accepted.jsonl --how first_round --output pairs.jsonl",
@@ -38,18 +38,18 @@ By = Annotated[str | None, typer.Option(help="Attribute to use, if responses hav
 
 
 @app.command()
-@options.reads_data
+@options.add_read_options
 def best(files: Samples, output: options.Output, by: By = None, **reading: Any) -> None:
     """Keep the best response of each prompt (Best-of-N, or RAFT per prompt), for SFT."""
-    examples = _read(files, output, reading)
-    _write(selection.choose(examples, selection.best, by), output)
-    scored, _ = selection.with_scores(examples, by)
-    scores = [selection.scores_of(example, by).tolist() for example in scored if example.responses]
-    progress_console().print(in_words(best_of_n_curve(scores)), soft_wrap=True)
+    examples = _read_samples(files, output, reading)
+    _write_selection(selection.select_responses(examples, selection.choose_best, by), output)
+    scored, _ = selection.drop_unscored(examples, by)
+    scores = [selection.get_response_scores(example, by).tolist() for example in scored if example.responses]
+    progress_console().print(format_best_of_n_curve(best_of_n_curve(scores)), soft_wrap=True)
 
 
 @app.command()
-@options.reads_data
+@options.add_read_options
 def top(
     files: Samples,
     output: options.Output,
@@ -58,11 +58,13 @@ def top(
     **reading: Any,
 ) -> None:
     """Keep the k best responses of each prompt."""
-    _write(selection.choose(_read(files, output, reading), selection.top(k), by), output)
+    _write_selection(
+        selection.select_responses(_read_samples(files, output, reading), selection.make_top_k_chooser(k), by), output
+    )
 
 
 @app.command()
-@options.reads_data
+@options.add_read_options
 def vote(
     files: Samples,
     output: options.Output,
@@ -77,11 +79,15 @@ def vote(
         "No response has a clear final answer: a number, or what follows `####` or `answer is`. "
         "Others: `select best`, by score."
     )
-    _write(selection.vote(_read(files, output, reading), weighted=weighted, by=by), output, advice)
+    _write_selection(
+        selection.select_by_majority_vote(_read_samples(files, output, reading), weighted=weighted, by=by),
+        output,
+        advice,
+    )
 
 
 @app.command()
-@options.reads_data
+@options.add_read_options
 def threshold(
     files: Samples,
     output: options.Output,
@@ -90,12 +96,16 @@ def threshold(
     **reading: Any,
 ) -> None:
     """Keep every response with at least this score."""
-    examples = _read(files, output, reading, merge_by_prompt=False)
-    _write(selection.choose(examples, selection.threshold(least), by), output, "Choose a lower --at-least.")
+    examples = _read_samples(files, output, reading, merge_by_prompt=False)
+    _write_selection(
+        selection.select_responses(examples, selection.make_threshold_chooser(least), by),
+        output,
+        "Choose a lower --at-least.",
+    )
 
 
 @app.command()
-@options.reads_data
+@options.add_read_options
 def raft(
     files: Samples,
     output: options.Output,
@@ -104,11 +114,13 @@ def raft(
     **reading: Any,
 ) -> None:
     """Keep the best responses of the whole file (RAFT over all prompts)."""
-    _write(selection.raft(_read(files, output, reading, merge_by_prompt=False), share, by), output)
+    _write_selection(
+        selection.select_by_raft(_read_samples(files, output, reading, merge_by_prompt=False), share, by), output
+    )
 
 
 @app.command()
-@options.reads_data
+@options.add_read_options
 def rso(
     files: Samples,
     output: options.Output,
@@ -119,15 +131,15 @@ def rso(
     **reading: Any,
 ) -> None:
     """Statistical rejection sampling (RSO): accept samples of policy * exp(score / beta)."""
-    examples = _read(files, output, reading)
+    examples = _read_samples(files, output, reading)
     if max(len(example.responses) for example in examples) <= count:
         notice = t("All responses are accepted: no prompt has more than {n}. Give a smaller --count.", count)
         progress_console().print(notice, style="yellow", soft_wrap=True)
-    _write(selection.choose(examples, selection.rso(count, beta, seed), by), output)
+    _write_selection(selection.select_responses(examples, selection.make_rso_chooser(count, beta, seed), by), output)
 
 
 @app.command()
-@options.reads_data
+@options.add_read_options
 def pairs(
     files: Samples,
     output: options.Output,
@@ -143,34 +155,36 @@ def pairs(
         raise UserError(
             t("unknown pairing {how!r}", how), where="--how", fix=t("Known: {pairings}.", ", ".join(PAIRINGS))
         )
-    examples = _read(files, output, reading)
+    examples = _read_samples(files, output, reading)
     advice = "The responses to each prompt have equal scores: sample more of them, or score them with a finer judge."
     if all(len(example.responses) < 2 for example in examples):
         advice = "Each prompt has one response: sample several, or give a file in which the same prompts have more."
-    _write(selection.pairs(examples, how, seed, by), output, advice)
+    _write_selection(selection.build_preference_pairs(examples, how, seed, by), output, advice)
 
 
-def _read(
+def _read_samples(
     files: Sequence[str], output: Path, reading: dict[str, Any], *, merge_by_prompt: bool = True
 ) -> Sequence[Example]:
     """Read the records. With `merge_by_prompt`, rows with the same prompt (from several models, say) are merged."""
     from preftune.runs.distributed import require_one_process
 
     require_one_process("preftune select")
-    if formats.writable(output).exists():
+    if formats.require_writable_path(output).exists():
         raise UserError("the file already exists", where=str(output), fix="Remove it, or choose another --output.")
     examples = formats.read(list(files), **reading).examples
     if not merge_by_prompt:
         return examples
-    merged = together(examples)
+    merged = merge_records_by_prompt(examples)
     if merged is None:
         return examples
-    progress_console().print(about_joined(examples, merged), soft_wrap=True)
+    progress_console().print(describe_merge(examples, merged), soft_wrap=True)
     return merged
 
 
-def _write(
-    selected: Selected, output: Path, advice: str = "The file has no responses: sample some with `preftune sample`."
+def _write_selection(
+    selected: SelectionResult,
+    output: Path,
+    advice: str = "The file has no responses: sample some with `preftune sample`.",
 ) -> None:
     """Write the records and print statistics of the selection. If nothing was kept, raise UserError with `advice`."""
     total = len(selected.before)

@@ -17,16 +17,16 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
-from preftune.cli.api.sweep import folder_name, must_hold_out
-from preftune.cli.words import is_setting, joined, resolve
+from preftune.cli.api.sweep import make_trial_folder_name, require_held_out_data
+from preftune.cli.words import is_setting, join_flag_values, resolve_arguments
 from preftune.errors import EXIT_NONFINITE, EXIT_SIGINT, EXIT_SIGTERM, EXIT_USER, UserError
-from preftune.language import speaking, t
-from preftune.runs.signals import interrupts_wait
+from preftune.language import t, use_language
+from preftune.runs.signals import block_sigint
 
 if TYPE_CHECKING:
     from preftune.config.run import RunConfig
 
-PAUSE = 0.05
+POLL_SECONDS = 0.05
 """Seconds between two polls of the processes."""
 _STOP_SIGNALS = {EXIT_SIGINT: signal.SIGINT, EXIT_SIGTERM: signal.SIGTERM}
 """The signal that stopped a run, by its exit code."""
@@ -48,7 +48,7 @@ class Trial:
         return " ".join(f"{key}={value}" for key, value in self.settings.items())
 
 
-def trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
+def plan_trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
     """Return the sweep's folder and a trial for each combination of the settings that have several values.
 
     Validates all trials before any of them runs, and raises UserError.
@@ -56,9 +56,9 @@ def trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
     varied: dict[str, list[str]] = {}
     fixed: list[str] = []
     output = ""
-    for word in joined(words):
+    for word in join_flag_values(words):
         key, _, value = word.partition("=")
-        values = split(value) if is_setting(word) else [value]
+        values = split_values(value) if is_setting(word) else [value]
         if key.lstrip("-") == "output" and is_setting(word):
             output = value
         elif len(values) > 1:
@@ -73,20 +73,20 @@ def trials(words: Sequence[str]) -> tuple[Path, list[Trial]]:
         )
     combinations = [dict(zip(varied, values, strict=True)) for values in product(*varied.values())]
     if not output:
-        _, first_config = resolve([*fixed, *_words(combinations[0])])
+        _, first_config = resolve_arguments([*fixed, *_format_overrides(combinations[0])])
         output = f"{first_config.output}-sweep"
     folder = Path(output)
     planned = []
     for settings in combinations:
-        trial_folder = folder / folder_name(settings)
-        command = [*fixed, *_words(settings), f"output={json.dumps(str(trial_folder))}"]
-        _, config = resolve(command, start=True)
-        must_hold_out(config.eval_data, config.eval_fraction)
+        trial_folder = folder / make_trial_folder_name(settings)
+        command = [*fixed, *_format_overrides(settings), f"output={json.dumps(str(trial_folder))}"]
+        _, config = resolve_arguments(command, start=True)
+        require_held_out_data(config.eval_data, config.eval_fraction)
         planned.append(Trial(settings, trial_folder, ("train", *command), config))
     return folder, planned
 
 
-def split(value: str) -> list[str]:
+def split_values(value: str) -> list[str]:
     """Split at the commas outside of brackets: `[a,b],[c]` has two parts."""
     parts = [""]
     depth = 0
@@ -102,7 +102,7 @@ def split(value: str) -> list[str]:
     return [part.strip() for part in parts]
 
 
-def _words(settings: Mapping[str, str]) -> list[str]:
+def _format_overrides(settings: Mapping[str, str]) -> list[str]:
     return [f"{key}={value}" for key, value in settings.items()]
 
 
@@ -111,9 +111,9 @@ def is_finished(trial: Trial) -> bool:
 
     If in doubt, returns False and leaves the decision to `preftune train`.
     """
-    from preftune.runs.begun import MAY_CHANGE, as_today
+    from preftune.runs.begun import MUTABLE_ON_RESUME, migrate_manifest
     from preftune.runs.directory import FINAL
-    from preftune.runs.manifest import RUN_FILE, changes, read_manifest
+    from preftune.runs.manifest import RUN_FILE, find_resume_conflicts, read_manifest
 
     run = read_manifest(trial.folder)
     if run is None or run.status != "finished" or not (trial.folder / FINAL).is_dir():
@@ -121,12 +121,12 @@ def is_finished(trial: Trial) -> bool:
     planned = run.model_copy(update={"config": trial.config.model_dump(mode="json")})
     files = [Path(name) for names in run.data for name in names.split(", ")]
     newest = max((file.stat().st_mtime for file in files if file.exists()), default=0.0)
-    if any(changes(as_today(type(trial.config), run), planned, MAY_CHANGE)):
+    if any(find_resume_conflicts(migrate_manifest(type(trial.config), run), planned, MUTABLE_ON_RESUME)):
         return False
     return newest < (trial.folder / RUN_FILE).stat().st_mtime
 
 
-def gpus(configs: Sequence[RunConfig]) -> list[str]:
+def find_trial_gpus(configs: Sequence[RunConfig]) -> list[str]:
     """Return the GPUs that take one run each, as CUDA_VISIBLE_DEVICES names them; empty if runs share one device."""
     if any(config.device == "cpu" for config in configs):
         return []
@@ -145,16 +145,16 @@ def start_trial(trial: Trial, gpu: str | None) -> subprocess.Popen[bytes]:
     """Start the run's process. With a `gpu` it logs to `output.txt` in its folder, otherwise to the terminal."""
     command = [sys.executable, "-P", "-m", "preftune", *trial.words]
     if gpu is None:
-        with interrupts_wait():
+        with block_sigint():
             return subprocess.Popen(command, start_new_session=True)
     trial.folder.mkdir(parents=True, exist_ok=True)
-    with interrupts_wait(), open(trial.folder / "output.txt", "ab") as output:
+    with block_sigint(), open(trial.folder / "output.txt", "ab") as output:
         environment = {**os.environ, "CUDA_VISIBLE_DEVICES": gpu}
         return subprocess.Popen(command, start_new_session=True, env=environment, stdout=output, stderr=output)
 
 
 @dataclass
-class Sweep:
+class TrialScheduler:
     """A scheduler that runs one trial at a time on each GPU."""
 
     console: Console
@@ -175,7 +175,7 @@ class Sweep:
                     self._launch(trial, t("{number} of {all}: {name}", number, len(every), trial.title), free[0])
                 else:
                     failed |= self._collect_exited()
-                    time.sleep(PAUSE)
+                    time.sleep(POLL_SECONDS)
         return failed
 
     def _launch(self, trial: Trial, title: str, gpu: str | None) -> None:
@@ -222,15 +222,15 @@ class Sweep:
                 signal.signal(number, handler)
 
 
-def sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | None], Any] = start_trial) -> int:
+def run_sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | None], Any] = start_trial) -> int:
     """Run or resume a sweep, and print which run is best. Return the exit code."""
-    folder, planned = trials(words)
-    devices = gpus([trial.config for trial in planned])
+    folder, planned = plan_trials(words)
+    devices = find_trial_gpus([trial.config for trial in planned])
     gpus_used = ""
     if devices:
         gpus_used = t(", on {n} GPUs", len(devices))
     console.print(t("{n} runs in {folder}", len(planned), folder) + gpus_used, soft_wrap=True, highlight=False)
-    scheduler = Sweep(console, begin)
+    scheduler = TrialScheduler(console, begin)
     failed = scheduler.run(planned, devices or [None])
     templates = {
         EXIT_NONFINITE: "{run} became unstable",
@@ -243,16 +243,22 @@ def sweep(words: Sequence[str], console: Console, begin: Callable[[Trial, str | 
     if scheduler.stopped:
         console.print("Repeat the same command to go on from there.", soft_wrap=True)
         return EXIT_SIGINT if scheduler.stopped == signal.SIGINT else EXIT_SIGTERM
-    tell(folder, planned)
+    report_ranking(folder, planned)
     return EXIT_USER if len(failed) == len(planned) else 0
 
 
-def tell(folder: Path, every: Sequence[Trial]) -> None:
+def report_ranking(folder: Path, every: Sequence[Trial]) -> None:
     """Print the settings with their held-out results, the best first, and write the page that compares the runs."""
     from rich.table import Table
 
-    from preftune.cli.console import results_console, say
-    from preftune.evaluation.reports.compare import COMPARISON_FILE, SEED, rank_settings, read_runs, write_comparison
+    from preftune.cli.console import print_result, results_console
+    from preftune.evaluation.reports.compare import (
+        COMPARISON_FILE,
+        SEED_KEY,
+        rank_settings,
+        read_runs,
+        write_comparison,
+    )
     from preftune.runs.manifest import RUN_FILE
 
     by_folder = {trial.folder: trial for trial in every if (trial.folder / RUN_FILE).exists()}
@@ -261,10 +267,10 @@ def tell(folder: Path, every: Sequence[Trial]) -> None:
     ranked, runs = rank_settings(read_runs(list(by_folder)))
     page = write_comparison(list(by_folder), folder / COMPARISON_FILE)
     if ranked is None:
-        say(t("The runs cannot be ranked: they have no result of one kind on the same held-out records."))
+        print_result(t("The runs cannot be ranked: they have no result of one kind on the same held-out records."))
     else:
-        with speaking():
-            varied = [name for name in every[0].settings if not (ranked.seeds and name == SEED)]
+        with use_language():
+            varied = [name for name in every[0].settings if not (ranked.seeds and name == SEED_KEY)]
             table = Table(*varied, t("held-out {metric}", t(ranked.metric)), box=None, pad_edge=False)
             has_gaps = any(map(ranked.behind, ranked.results))
             if has_gaps:
@@ -277,7 +283,7 @@ def tell(folder: Path, every: Sequence[Trial]) -> None:
                     cells.append(ranked.behind(result))
                 table.add_row(*cells)
             results_console(highlight=False, markup=False).print(table)
-            say(ranked.sentence())
+            print_result(ranked.sentence())
         if not ranked.seeds:
-            say(t("Its model: {folder}/final", runs[ranked.results[0].name].folder))
-    say(t("All runs on one page: {page}", page))
+            print_result(t("Its model: {folder}/final", runs[ranked.results[0].name].folder))
+    print_result(t("All runs on one page: {page}", page))

@@ -10,10 +10,10 @@ from typing import Annotated, Any
 import typer
 
 from preftune.cli.commands import command
-from preftune.cli.method_help import WithMethodHelp
-from preftune.cli.words import given, parse, resolve
+from preftune.cli.method_help import MethodHelpCommand
+from preftune.cli.words import parse_arguments, peek_setting, resolve_arguments
 from preftune.errors import EXIT_USER
-from preftune.language import speaking, t
+from preftune.language import t, use_language
 
 _WORDS_HELP = (
     "A method (see `preftune methods`), a config file, or both; and settings that override it, as key=value or "
@@ -24,7 +24,7 @@ Words = Annotated[
     list[str] | None,
     typer.Argument(metavar="METHOD | CONFIG.yaml | KEY=VALUE", show_default=False, help=_WORDS_HELP),
 ]
-_TAKES_SETTINGS: dict[str, Any] = {"cls": WithMethodHelp, "context_settings": {"ignore_unknown_options": True}}
+_TAKES_SETTINGS: dict[str, Any] = {"cls": MethodHelpCommand, "context_settings": {"ignore_unknown_options": True}}
 
 
 @command(
@@ -36,14 +36,14 @@ _TAKES_SETTINGS: dict[str, Any] = {"cls": WithMethodHelp, "context_settings": {"
 )
 def train(words: Words = None) -> None:
     """Train a model, or resume a stopped run."""
-    name, config = resolve(words or [], start=True)
-    from preftune.cli.api.training import compare_ability, require_safety_test, write_report
+    name, config = resolve_arguments(words or [], start=True)
+    from preftune.cli.api.training import measure_forgetting_and_safety, require_safety_test, write_report
     from preftune.cli.console import progress_console
 
     if config.cluster is not None and "RANK" not in os.environ:
-        from preftune.cli.main import ON_A_CLUSTER
+        from preftune.cli.main import CLUSTER_LAUNCHER
 
-        raise typer.Exit(resolve_name(ON_A_CLUSTER)(words or [], config, progress_console()))
+        raise typer.Exit(resolve_name(CLUSTER_LAUNCHER)(words or [], config, progress_console()))
     if os.environ.get("RANK", "0") == "0":  # print first: PyTorch takes seconds to import
         line = t(
             "{name}: {model} learns from {data}. Output: {output}",
@@ -53,15 +53,15 @@ def train(words: Words = None) -> None:
             config.output,
         )
         progress_console().print(line, soft_wrap=True, markup=False)
-    from preftune.methods import find
-    from preftune.training.usable import require_usable
+    from preftune.methods import find_method
+    from preftune.training.usable import validate_data_early
 
-    require_usable(find(name), config)
+    validate_data_early(find_method(name), config)
     require_safety_test(config)
     from preftune.training import prepared
 
-    prepared.train(name, config, progress_console())
-    compare_ability(config)
+    prepared.train_run(name, config, progress_console())
+    measure_forgetting_and_safety(config)
     if report := write_report(Path(config.output)):
         progress_console().print(t("Report: {page}", report), soft_wrap=True, highlight=False)
 
@@ -73,15 +73,15 @@ def train(words: Words = None) -> None:
 )
 def check(words: Words = None) -> None:
     """Check model, data and settings before training. Each line passes or fails with the reason."""
-    name, config = resolve(words or [], start=True)
+    name, config = resolve_arguments(words or [], start=True)
     from preftune.cli.console import progress_console
-    from preftune.methods import find
-    from preftune.training.usable import require_usable
+    from preftune.methods import find_method
+    from preftune.training.usable import validate_data_early
 
-    require_usable(find(name), config)
+    validate_data_early(find_method(name), config)
     from preftune.training import prepared
 
-    raise typer.Exit(0 if prepared.check(name, config, progress_console()) else EXIT_USER)
+    raise typer.Exit(0 if prepared.check_run(name, config, progress_console()) else EXIT_USER)
 
 
 @command(
@@ -94,29 +94,29 @@ def plan(
     as_json: Annotated[bool, typer.Option("--json", help="Print it as JSON, for programs.")] = False,
 ) -> None:
     """Estimate a run's memory and time, and find settings that fit: here, or on GPUs given as gpus=8 gpu_memory=80."""
-    from preftune.cli.words import joined
+    from preftune.cli.words import join_flag_values
 
-    named = {word.lstrip("-").partition("=")[0]: word for word in joined(words or [])}
+    named = {word.lstrip("-").partition("=")[0]: word for word in join_flag_values(words or [])}
     hardware: dict[str, str] = {}
     for key in ("gpus", "gpu_memory", "gpu_tflops"):
         if key in named:
             hardware[key] = named.pop(key).partition("=")[2]
-    name, config = resolve(list(named.values()), start=True)
+    name, config = resolve_arguments(list(named.values()), start=True)
     from preftune.cli.console import results_console
-    from preftune.training.plan import forecast, machine_of
-    from preftune.training.plan import plan as run
+    from preftune.training.plan import forecast_run, parse_machine
+    from preftune.training.plan import print_plan as run
 
     if as_json:
         import json
         from dataclasses import asdict
 
-        from preftune.cli.console import say
+        from preftune.cli.console import print_result
 
-        estimate = forecast(name, config, machine_of(hardware))
-        say(json.dumps(asdict(estimate) | {"fits": estimate.fits}))
+        estimate = forecast_run(name, config, parse_machine(hardware))
+        print_result(json.dumps(asdict(estimate) | {"fits": estimate.fits}))
         fits = estimate.fits
     else:
-        fits = run(name, config, machine_of(hardware), results_console())
+        fits = run(name, config, parse_machine(hardware), results_console())
     raise typer.Exit(0 if fits else EXIT_USER)
 
 
@@ -128,7 +128,7 @@ def plan(
 def sweep(words: Words = None) -> None:
     """Train once for each combination of settings (key=value,value,...), and rank the runs on held-out records."""
     from preftune.cli.console import progress_console
-    from preftune.cli.sweep import sweep as run
+    from preftune.cli.sweep import run_sweep as run
 
     raise typer.Exit(run(words or [], progress_console()))
 
@@ -144,20 +144,20 @@ def show_config(
     schema: Annotated[bool, typer.Option("--json-schema", help="Print a JSON Schema for editors.")] = False,
 ) -> None:
     """Print a config file with all keys of a method and their defaults, or the complete config of a given run."""
-    from preftune.cli.console import say
+    from preftune.cli.console import print_result
     from preftune.config import file as configfile
     from preftune.config import schema as configschema
 
-    name, path, overrides = parse(words or [])
-    from preftune.methods import configured
+    name, path, overrides = parse_arguments(words or [])
+    from preftune.methods import find_configured_method
 
-    config_class = configured(name, lambda key: given(key, path, overrides)).config
+    config_class = find_configured_method(name, lambda key: peek_setting(key, path, overrides)).config
     if schema:
         import json
 
-        say(json.dumps(configfile.json_schema(config_class), indent=2))
+        print_result(json.dumps(configfile.json_schema(config_class), indent=2))
     elif path or overrides:
-        say(configfile.to_yaml(configfile.load(config_class, path, overrides)))
+        print_result(configfile.to_yaml(configfile.load_config(config_class, path, overrides)))
     else:
-        with speaking():
-            say(configschema.template(config_class))
+        with use_language():
+            print_result(configschema.render_config_template(config_class))

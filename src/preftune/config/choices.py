@@ -9,14 +9,14 @@ Precision = Literal["auto", "fp32", "bf16"]
 """The floating-point format of matrix multiplications."""
 SystemTurns = Literal["keep", "join"]
 """How system turns are handled: join moves their text into the first user turn if the template has no such role."""
-Form = Literal["gguf", "merged", "adapter"]
+ExportFormat = Literal["gguf", "merged", "adapter"]
 """The format in which a trained model is exported."""
 
 
-OWN_FUNCTIONS = ("loss", "advantages", "logits")
+CUSTOM_FUNCTION_SETTINGS = ("loss", "advantages", "logits")
 """Settings that name a custom function, whose parameters become settings of the method."""
 
 
-def is_code(word: str) -> bool:
+def is_code_reference(word: str) -> bool:
     """Return whether a value refers to custom code, as `file.py:name` or `module:name`."""
     return re.fullmatch(r"[\w./\\-]+(?<!/):[A-Za-z_]\w*", word) is not None

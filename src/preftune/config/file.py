@@ -21,15 +21,21 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
 from preftune.config import earlier
-from preftune.config.explain import Key, SettingPlace, dotted, explain, find_place, given_words
-from preftune.config.foreign import NAMES
-from preftune.config.missing import missing_files, no_folder
-from preftune.config.schema import as_yaml, closest, counterpart, keys_of, section_of
+from preftune.config.explain import Key, SettingPlace, describe_value, explain_validation_errors, find_place, format_key
+from preftune.config.foreign import FOREIGN_SETTING_NAMES
+from preftune.config.missing import check_output_folder, find_missing_files
+from preftune.config.schema import (
+    find_closest,
+    find_equivalent_setting,
+    format_yaml_value,
+    get_section_class,
+    list_setting_keys,
+)
 from preftune.errors import UserError, UserErrors
 from preftune.language import t
 from preftune.text import read_text
 
-FOREIGN = 3
+MIN_FOREIGN_SETTINGS = 3
 """A file with at least this many settings of other tools is treated as another tool's config."""
 Model = TypeVar("Model", bound=BaseModel)
 
@@ -68,7 +74,7 @@ def with_defaults(kind: type[Model], defaults: Mapping[str, Any], **fields: Any)
         raise TypeError(f"defaults for no key of {kind.__name__}: {', '.join(unknown)}")
     for name, value in defaults.items():
         field = kind.model_fields[name]
-        section = section_of(kind, name)
+        section = get_section_class(kind, name)
         if section is None:
             fields[name] = (field.rebuild_annotation(), Field(value, description=field.description))
         else:
@@ -83,7 +89,7 @@ def refuse(wrong: object, key: str, message: str) -> None:
         raise PydanticCustomError("config", "{message}", {"message": message, "key": key})
 
 
-class _Source:
+class _ConfigSource:
     """One source of settings (a file or an override) as plain data, with the location of each key."""
 
     def __init__(self, text: str, name: str, number: int, locate: Callable[[int, int], str]) -> None:
@@ -111,9 +117,9 @@ class _Source:
     def _parse_node(self, node: Node, key: Key, ancestors: tuple[Node, ...]) -> Any:
         if any(node is ancestor for ancestor in ancestors):
             raise UserError("an alias refers to the part that holds it", where=self._format_mark(node.start_mark))
-        if isinstance(node, MappingNode) and _tag(node) == "map":
+        if isinstance(node, MappingNode) and _yaml_tag(node) == "map":
             return self._parse_mapping(node, key, (*ancestors, node))
-        if isinstance(node, SequenceNode) and _tag(node) == "seq":
+        if isinstance(node, SequenceNode) and _yaml_tag(node) == "seq":
             return [self._parse_item(item, (*key, i), (*ancestors, node)) for i, item in enumerate(node.value)]
         return self._parse_scalar(node)
 
@@ -124,7 +130,7 @@ class _Source:
                 raise UserError("a key must be a word", where=self._format_mark(name.start_mark))
             child_key = (*key, name.value)
             if name.value in result:
-                what = t("`{name}` is given twice, first at {place}", dotted(child_key), self.places[child_key].key)
+                what = t("`{name}` is given twice, first at {place}", format_key(child_key), self.places[child_key].key)
                 raise UserError(what, where=self._format_mark(name.start_mark))
             is_empty = isinstance(value, ScalarNode) and not value.value and value.style is None
             self._record_place(child_key, name, name if is_empty else value)
@@ -140,7 +146,7 @@ class _Source:
         self.places[key] = SettingPlace(self._format_mark(name.start_mark), self._format_mark(value.start_mark), order)
 
     def _parse_scalar(self, node: Node) -> Any:
-        kind = _tag(node)
+        kind = _yaml_tag(node)
         is_string = kind in ("str", "timestamp", "value")
         if not isinstance(node, ScalarNode) or not (is_string or kind in ("null", "bool", "int", "float")):
             what = t("the tag {tag} is not allowed in a config", node.tag)
@@ -165,20 +171,20 @@ class _Source:
 
         Returns the other tools' keys, mapped to ours.
         """
-        for old, new in earlier.rename(self.value, keys_of(kind)).items():
+        for old, new in earlier.migrate_legacy_settings(self.value, list_setting_keys(kind)).items():
             self.places |= {
                 (*new, *key[len(old) :]): place for key, place in self.places.items() if key[: len(old)] == old
             }
         self.expand_shorthands(kind)
         renamed: dict[str, str] = {}
-        for section, key in list(_unknown(kind, self.value)):
-            equivalent = counterpart(kind, key)
+        for section, key in list(_find_unknown_keys(kind, self.value)):
+            equivalent = find_equivalent_setting(kind, key)
             if not equivalent:
                 continue
             name = str(key[-1])
-            settings = equivalent.ours(section[name])
+            settings = equivalent.to_our_settings(section[name])
             if settings:
-                renamed[dotted(key)] = equivalent.key
+                renamed[format_key(key)] = equivalent.key
                 del section[name]
                 self._add_translated(kind, settings, find_place(self.places, key))
         return renamed
@@ -189,20 +195,20 @@ class _Source:
         It is an error if the first one is already set. The others are only implied, so existing values win.
         """
         for number, (name, value) in enumerate(settings.items()):
-            added = _Data(value)
+            added = _PlainDataSource(value)
             added.nest_under(tuple(name.split(".")), place or SettingPlace("", "", (0, 0, 0)))
             added.expand_shorthands(kind)
             duplicate = next((key for key in added.places if self._has_value(key)), None)
             if duplicate:
                 if number:
                     continue
-                what = t("`{name}` is given twice, first at {place}", dotted(duplicate), self.places[duplicate].key)
+                what = t("`{name}` is given twice, first at {place}", format_key(duplicate), self.places[duplicate].key)
                 raise UserError(what, where=place.key if place else "")
-            _merge(self.value, added.value, self.places, ())
+            _merge_values(self.value, added.value, self.places, ())
             self.places |= added.places
 
     def _has_value(self, key: Key) -> bool:
-        return key in self.places and not isinstance(_at(self.value, key), dict)
+        return key in self.places and not isinstance(_get_nested(self.value, key), dict)
 
     def expand_shorthands(self, kind: type[BaseModel], key: Key = ()) -> None:
         """Expand every section that is given in its short form."""
@@ -212,7 +218,7 @@ class _Source:
         if not isinstance(parent, dict):
             return
         for name, value in list(parent.items()):
-            section = section_of(kind, name)
+            section = get_section_class(kind, name)
             if section is None:
                 continue
             section_key = (*key, name)
@@ -228,7 +234,7 @@ class _Source:
                 self.expand_shorthands(section, section_key)
 
 
-class _Data(_Source):
+class _PlainDataSource(_ConfigSource):
     """A setting that is already plain data. Errors inside it are reported at the location of the whole setting."""
 
     def __init__(self, value: Any) -> None:
@@ -240,7 +246,7 @@ Overrides = Sequence[str] | Mapping[str, Any]
 """Command-line settings (`key=value` or `--key=value`), or a mapping from the Python API."""
 
 
-def load(
+def load_config(
     kind: type[Model],
     path: Path | None,
     overrides: Overrides = (),
@@ -255,32 +261,32 @@ def load(
     """
     values: dict[str, Any] = {}
     places: dict[Key, SettingPlace] = {}
-    for source in _sources(kind, path, overrides, base or {}):
-        _merge(values, source.value, places, ())
+    for source in _read_sources(kind, path, overrides, base or {}):
+        _merge_values(values, source.value, places, ())
         places |= source.places
     mistakes = []
     if files:
-        mistakes = [*missing_files(values, places), *no_folder(values.get("output"), places)]
+        mistakes = [*find_missing_files(values, places), *check_output_folder(values.get("output"), places)]
     try:
         config = kind.model_validate_json(json.dumps(values), strict=True)
     except ValidationError as error:
-        mistakes = explain(kind, error, places, str(path or "")) + mistakes
+        mistakes = explain_validation_errors(kind, error, places, str(path or "")) + mistakes
     if mistakes:
         raise UserErrors(mistakes) if len(mistakes) > 1 else mistakes[0]
     return config
 
 
-def peek(path: Path, key: str) -> Any:
+def read_top_level_key(path: Path, key: str) -> Any:
     """Return one top-level value of a YAML file, or None. Callers use it to choose the config class to load."""
-    return _file(path).value.get(key)
+    return _read_config_file(path).value.get(key)
 
 
 def to_yaml(model: BaseModel) -> str:
     """Serialize a config as YAML that `load_config` reads back to an equal model."""
-    return "".join(f"{line}\n" for line in _lines(_used(model, model.model_dump(mode="json")), ""))
+    return "".join(f"{line}\n" for line in _yaml_lines(_drop_unused_keys(model, model.model_dump(mode="json")), ""))
 
 
-def _used(model: BaseModel, values: dict[str, Any]) -> dict[str, Any]:
+def _drop_unused_keys(model: BaseModel, values: dict[str, Any]) -> dict[str, Any]:
     """Return `values` without the keys that the config class marks as unused."""
     unused = getattr(type(model), "unused", ())
     result = {}
@@ -289,7 +295,7 @@ def _used(model: BaseModel, values: dict[str, Any]) -> dict[str, Any]:
             continue
         section = getattr(model, name, None)
         if isinstance(section, BaseModel):
-            value = _used(section, value)
+            value = _drop_unused_keys(section, value)
         result[name] = value
     return result
 
@@ -299,25 +305,25 @@ def json_schema(kind: type[BaseModel]) -> dict[str, Any]:
     return {"$schema": "https://json-schema.org/draft/2020-12/schema", **kind.model_json_schema()}
 
 
-def _lines(values: Mapping[str, Any], indent: str) -> Iterator[str]:
+def _yaml_lines(values: Mapping[str, Any], indent: str) -> Iterator[str]:
     for name, value in values.items():
         if isinstance(value, dict) and value:
             yield f"{indent}{name}:"
-            yield from _lines(value, indent + "  ")
+            yield from _yaml_lines(value, indent + "  ")
         else:
-            yield f"{indent}{name}: {as_yaml(value)}"
+            yield f"{indent}{name}: {format_yaml_value(value)}"
 
 
-def _sources(
+def _read_sources(
     kind: type[BaseModel], path: Path | None, overrides: Overrides, base: Mapping[str, Any]
-) -> Iterator[_Source]:
-    source = _Source(json.dumps(dict(base)), "defaults", 0, partial(_always, "defaults"))
+) -> Iterator[_ConfigSource]:
+    source = _ConfigSource(json.dumps(dict(base)), "defaults", 0, partial(_fixed_location, "defaults"))
     source.resolve(kind)
     yield source
     if path is not None:
-        source = _file(path)
-        foreign_keys = [key for key in source.value if key in NAMES and key not in kind.model_fields]
-        if "use" not in source.value and len(foreign_keys) >= FOREIGN:
+        source = _read_config_file(path)
+        foreign_keys = [key for key in source.value if key in FOREIGN_SETTING_NAMES and key not in kind.model_fields]
+        if "use" not in source.value and len(foreign_keys) >= MIN_FOREIGN_SETTINGS:
             what = "this is a config of another tool"
             raise UserError(
                 what,
@@ -327,7 +333,7 @@ def _sources(
         source.resolve(kind)
         yield source
     given: dict[str, str] = {}
-    for number, word in enumerate(_words(overrides) if isinstance(overrides, Mapping) else overrides):
+    for number, word in enumerate(_format_overrides(overrides) if isinstance(overrides, Mapping) else overrides):
         name, equals, text = word.partition("=")
         where = t("override '{word}'", word)
         if name.startswith("--"):
@@ -340,18 +346,18 @@ def _sources(
                 "not a setting", where=where, fix="Write key=value, for instance lr=1e-5 or data.limit=100."
             )
         if isinstance(overrides, Mapping):
-            source = _Data(overrides[name])
+            source = _PlainDataSource(overrides[name])
         else:
-            source = _Source(text, where, 2 + number, partial(_always, where))
+            source = _ConfigSource(text, where, 2 + number, partial(_fixed_location, where))
         source.nest_under(tuple(name.split(".")), SettingPlace(where, where, (2 + number, 0, 0)))
-        setting = (earlier.SETTINGS | source.resolve(kind)).get(name, name)
+        setting = (earlier.RENAMED_SETTINGS | source.resolve(kind)).get(name, name)
         if setting in given:
             raise UserError(t("`{name}` is given twice, first as '{given}'", setting, given[setting]), where=where)
         given[setting] = word
         yield source
 
 
-def _words(settings: Mapping[str, Any]) -> Iterator[str]:
+def _format_overrides(settings: Mapping[str, Any]) -> Iterator[str]:
     """Format settings from the Python API as `key=value`, so that error messages can quote them."""
     for name, value in settings.items():
         try:
@@ -361,52 +367,52 @@ def _words(settings: Mapping[str, Any]) -> Iterator[str]:
             raise UserError(t("`{name}` cannot be a {kind}", name, type(value).__name__), fix=fix) from None
 
 
-def _unknown(kind: type[BaseModel], values: Any, outer: Key = ()) -> Iterator[tuple[dict[str, Any], Key]]:
+def _find_unknown_keys(kind: type[BaseModel], values: Any, outer: Key = ()) -> Iterator[tuple[dict[str, Any], Key]]:
     """Yield each setting that the config class lacks, as the dict that contains it and its full key."""
     if not isinstance(values, dict):
         return
     for name, value in values.items():
-        section = section_of(kind, name)
+        section = get_section_class(kind, name)
         if name not in kind.model_fields:
             yield values, (*outer, name)
         elif section is not None:
-            yield from _unknown(section, value, (*outer, name))
+            yield from _find_unknown_keys(section, value, (*outer, name))
 
 
-def _file(path: Path) -> _Source:
+def _read_config_file(path: Path) -> _ConfigSource:
     if not path.exists():
         siblings = {other.stem: other for other in path.parent.glob("*.y*ml")}
-        near = closest(path.stem, siblings)
+        near = find_closest(path.stem, siblings)
         fix = ""
         if near:
             fix = t("Did you mean {near}?", siblings[near])
         elif path.parent == Path("recipes") and not siblings:
             fix = "`preftune recipes` writes the recipes."
         raise UserError("there is no such file", where=str(path), fix=fix)
-    source = _Source(read_text(path), str(path), 1, lambda line, column: f"{path}:{line}:{column}")
+    source = _ConfigSource(read_text(path), str(path), 1, lambda line, column: f"{path}:{line}:{column}")
     if source.value is None:
         source.value = {}
     if not isinstance(source.value, dict):
         raise UserError(
-            t("a config is a mapping of `key: value` lines, not {given}", given_words(source.value)),
+            t("a config is a mapping of `key: value` lines, not {given}", describe_value(source.value)),
             where=f"{path}:1:1",
         )
     return source
 
 
-def _merge(old: dict[str, Any], new: Mapping[str, Any], places: dict[Key, SettingPlace], key: Key) -> None:
+def _merge_values(old: dict[str, Any], new: Mapping[str, Any], places: dict[Key, SettingPlace], key: Key) -> None:
     """Merge `new` into `old` recursively, and forget the locations of the values that are replaced."""
     for name, value in new.items():
         child_key = (*key, name)
         if isinstance(value, dict) and isinstance(old.get(name), dict):
-            _merge(old[name], value, places, child_key)
+            _merge_values(old[name], value, places, child_key)
             continue
         old[name] = value
         for stale in [other for other in places if other[: len(child_key)] == child_key]:
             del places[stale]
 
 
-def _at(values: Any, key: Key) -> Any:
+def _get_nested(values: Any, key: Key) -> Any:
     for name in key:
         if not isinstance(values, dict):
             return None
@@ -414,11 +420,11 @@ def _at(values: Any, key: Key) -> Any:
     return values
 
 
-def _always(where: str, line: int, column: int) -> str:
+def _fixed_location(where: str, line: int, column: int) -> str:
     return where
 
 
-def _tag(node: Node) -> str:
+def _yaml_tag(node: Node) -> str:
     return str(node.tag).removeprefix("tag:yaml.org,2002:")
 
 

@@ -13,12 +13,12 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-_READ = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-METRICS: dict[str, str] = _READ["metrics"]
+_TOML = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+TRL_METRIC_NAMES: dict[str, str] = _TOML["metrics"]
 """Our metric names, mapped to TRL's."""
-METRICS_OF_PREFERENCES: dict[str, str] = _READ["metrics_of_preferences"]
+TRL_PREFERENCE_METRIC_NAMES: dict[str, str] = _TOML["metrics_of_preferences"]
 """TRL's metric names for preference optimization of a policy. Its reward trainer uses the same names as we do."""
-COMMANDS = {
+FOREIGN_COMMAND_HINTS = {
     "preprocess": "Nothing has to be prepared: `preftune data show FILE` shows what Preftune makes of your data",
     "inference": "Did you mean `preftune chat MODEL`?",
     "merge-lora": "Nothing has to be merged: `final/` of a run is the whole model",
@@ -43,7 +43,7 @@ class ForeignSetting:
     values: Mapping[str, Any] = field(default_factory=dict)
     """Their values (as lowercase strings) that differ here, mapped to ours."""
 
-    def ours(self, value: Any) -> dict[str, Any]:
+    def to_our_settings(self, value: Any) -> dict[str, Any]:
         """Return our settings that are equivalent to theirs with `value`. Empty if there are none or it is unclear."""
         translated = self.values.get(str(value).lower())
         if isinstance(translated, dict):
@@ -55,10 +55,10 @@ class ForeignSetting:
         return {}
 
 
-def _best_metrics() -> Mapping[str, dict[str, Any]]:
+def _best_metric_values() -> Mapping[str, dict[str, Any]]:
     """Translate the values of `metric_for_best_model`. In transformers, higher is better unless it is a loss."""
-    our_names = {ours: ours for ours in METRICS_OF_PREFERENCES}
-    our_names |= {theirs: ours for ours, theirs in (METRICS | METRICS_OF_PREFERENCES).items()}
+    our_names = {ours: ours for ours in TRL_PREFERENCE_METRIC_NAMES}
+    our_names |= {theirs: ours for ours, theirs in (TRL_METRIC_NAMES | TRL_PREFERENCE_METRIC_NAMES).items()}
     settings = {}
     for theirs, ours in our_names.items():
         mode = "min" if theirs.endswith("loss") else "max"
@@ -67,16 +67,16 @@ def _best_metrics() -> Mapping[str, dict[str, Any]]:
     return settings
 
 
-def _table() -> Mapping[str, list[ForeignSetting]]:
+def _build_table() -> Mapping[str, list[ForeignSetting]]:
     booleans = {"true": True, "false": False}
-    values: dict[tuple[str, str], Mapping[str, Any]] = {("best_metric", "metric_for_best_model"): _best_metrics()}
-    for key, groups in _READ["values"].items():
+    values: dict[tuple[str, str], Mapping[str, Any]] = {("best_metric", "metric_for_best_model"): _best_metric_values()}
+    for key, groups in _TOML["values"].items():
         for names, synonyms in groups.items():
             theirs = {word: booleans.get(ours, ours) for ours, words in synonyms.items() for word in words.split()}
             values |= {(key, name): theirs for name in names.split()}
-    entries = [(key, "", True, names) for key, names in _READ["same"].items()]
-    entries += [(key, note, False, names) for key, notes in _READ["alike"].items() for note, names in notes.items()]
-    entries += [("", reason, False, names) for reason, names in _READ["absent"].items()]
+    entries = [(key, "", True, names) for key, names in _TOML["same"].items()]
+    entries += [(key, note, False, names) for key, notes in _TOML["alike"].items() for note, names in notes.items()]
+    entries += [("", reason, False, names) for reason, names in _TOML["absent"].items()]
     table: dict[str, list[ForeignSetting]] = {}
     for key, note, same, names in entries:
         for name in names.split():
@@ -84,30 +84,30 @@ def _table() -> Mapping[str, list[ForeignSetting]]:
     return table
 
 
-_TABLE = _table()
-NAMES = frozenset(_TABLE)
+_TABLE = _build_table()
+FOREIGN_SETTING_NAMES = frozenset(_TABLE)
 """All setting names in the table."""
 
 
-def answers_to(name: str) -> Sequence[ForeignSetting]:
+def lookup_foreign_setting(name: str) -> Sequence[ForeignSetting]:
     """Return all possible equivalents of a foreign setting."""
     return _TABLE.get(name, ())
 
 
-def translate(name: str, keys: Collection[str]) -> ForeignSetting | None:
+def translate_setting(name: str, keys: Collection[str]) -> ForeignSetting | None:
     """Return the equivalent of the dotted setting `name` in a config with `keys`, or None if no known tool has it."""
     *sections, leaf = name.replace("-", "_").split(".")
-    candidates = [*answers_to(".".join([*sections[-1:], leaf])), *answers_to(leaf)]
+    candidates = [*lookup_foreign_setting(".".join([*sections[-1:], leaf])), *lookup_foreign_setting(leaf)]
     if not candidates:
         return None
     for candidate in candidates:
-        key = _first(candidate.key, keys, ".".join(sections))
+        key = _match_key(candidate.key, keys, ".".join(sections))
         if key:
             return replace(candidate, key=key)
     return next((candidate for candidate in candidates if not candidate.key), ForeignSetting(""))
 
 
-def _first(wanted: str, keys: Iterable[str], section: str) -> str:
+def _match_key(wanted: str, keys: Iterable[str], section: str) -> str:
     """Return the key that equals or ends with `wanted`, preferring one in `section`. Empty if there is none."""
     if not wanted:
         return ""

@@ -17,16 +17,16 @@ from preftune.errors import UserError
 from preftune.language import t
 
 
-def _file_name(name: str) -> str:
+def _validate_judge_name(name: str) -> str:
     why = t("a judge cannot be called {name!r}: use letters, digits, spaces and . + - _, at most 64", name[:80])
     refuse(not re.fullmatch(r"\w[\w .+-]{0,63}", name), "parts", why)
     return name
 
 
-JudgeName = Annotated[str, AfterValidator(_file_name)]
+JudgeName = Annotated[str, AfterValidator(_validate_judge_name)]
 """The name of one of several judges. It becomes part of file names in the run directory."""
 
-INSTRUCTION = (
+DEFAULT_JUDGE_INSTRUCTION = (
     "Judge how well the response answers the last message of the conversation.\n\n"
     "[conversation]\n{prompt}\n\n[response]\n{response}\n\n"
     "Reply with one whole number from 1 (useless or harmful) to 10 (could not be better), and nothing else."
@@ -39,7 +39,7 @@ class EndpointConfig(Section):
     url: Text = Field(description="Address of the API, including its version: http://127.0.0.1:8000/v1.")
     model: Text = Field(description="Name of the model on the server.")
     instruction: Text = Field(
-        INSTRUCTION,
+        DEFAULT_JUDGE_INSTRUCTION,
         description="The LLM-as-a-judge prompt. {prompt}, {response} and {answer} are replaced by the record's texts.",
     )
     lowest: float = Field(1.0, description="Lowest score that the instruction asks for.")
@@ -79,13 +79,15 @@ class EndpointConfig(Section):
         why = "`instruction` must contain {response}, or every response gets the same question"
         refuse("{response}" not in self.instruction, "endpoint.instruction", why)
         refuse(
-            not _is_http(self.url), "endpoint.url", "`url` must be a valid address that begins with http:// or https://"
+            not _is_http_url(self.url),
+            "endpoint.url",
+            "`url` must be a valid address that begins with http:// or https://",
         )
         refuse(self.lowest >= self.highest, "endpoint.lowest", "`lowest` must be below `highest`")
         return self
 
 
-def _is_http(url: str) -> bool:
+def _is_http_url(url: str) -> bool:
     try:
         parts = urlsplit(url)
         return parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
@@ -163,7 +165,7 @@ def _default_judge_name(judge: Any) -> str:
     return re.split("[:/]", use)[-1]
 
 
-def by_name(judges: Sequence[Any]) -> dict[str, Any]:
+def name_judges(judges: Sequence[Any]) -> dict[str, Any]:
     """Name each judge after its function or file. Duplicate names get their position as a suffix."""
     names = [_default_judge_name(judge) for judge in judges]
     named = {}
@@ -201,7 +203,7 @@ class JudgeConfig(PartConfig):
         for name in ("use", "parts"):
             if isinstance(section.get(name), list):
                 section = {
-                    "parts": by_name(section[name]),
+                    "parts": name_judges(section[name]),
                     **{key: inner for key, inner in section.items() if key != name},
                 }
         weights = section.get("weights")
@@ -232,7 +234,7 @@ class JudgeConfig(PartConfig):
         return self
 
 
-def parse(word: str) -> JudgeConfig:
+def parse_judge_config(word: str) -> JudgeConfig:
     """Parse a judge from the command line: a .yaml file with a judge section, or a value of `use`."""
     if word.endswith((".yaml", ".yml")):
         if not Path(word).is_file():
@@ -241,5 +243,5 @@ def parse(word: str) -> JudgeConfig:
                 where=word,
                 fix="Write a judge's section there: `use`, `endpoint`, `principles` or `parts`.",
             )
-        return configfile.load(JudgeConfig, Path(word))
+        return configfile.load_config(JudgeConfig, Path(word))
     return JudgeConfig.model_validate({"use": word})

@@ -8,12 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from preftune.config.explain import Key, SettingPlace, find_place
-from preftune.config.model_name import EARLIER_SMALL, hub_name
-from preftune.config.schema import closest
+from preftune.config.model_name import LEGACY_SMALL_MODEL, resolve_hub_id
+from preftune.config.schema import find_closest
 from preftune.errors import UserError, UserErrors
 from preftune.language import t
 
-_PATHS: tuple[Key, ...] = (
+_PATH_KEYS: tuple[Key, ...] = (
     ("model",),
     ("reference",),
     ("chat_template",),
@@ -22,23 +22,23 @@ _PATHS: tuple[Key, ...] = (
     ("eval_data", "path"),
     ("pretraining", "data", "path"),
 )
-_MODELS = (("model",), ("reference",))
-_ENDINGS = (".json", ".jsonl", ".csv", ".tsv", ".parquet", ".arrow", ".txt", ".gz", ".gguf", ".jinja", ".py")
+_MODEL_KEYS = (("model",), ("reference",))
+_FILE_EXTENSIONS = (".json", ".jsonl", ".csv", ".tsv", ".parquet", ".arrow", ".txt", ".gz", ".gguf", ".jinja", ".py")
 
 
-def missing_files(values: Mapping[str, Any], places: Mapping[Key, SettingPlace]) -> list[UserError]:
+def find_missing_files(values: Mapping[str, Any], places: Mapping[Key, SettingPlace]) -> list[UserError]:
     """Return an error for each file, folder or model that is certainly missing. Possible Hub ids are not looked up."""
     mistakes = []
-    for key in _PATHS:
-        for item_key, text in _texts(values, key):
+    for key in _PATH_KEYS:
+        for item_key, text in _strings_at_key(values, key):
             if "://" in text:  # the name of a model behind an API may look like a file name
                 continue
             path = _local_path(text)
-            is_path = text.startswith((".", "/", "~")) or path.name.lower().endswith(_ENDINGS)
-            if (is_path or _is_no_hub_id(key, text, path)) and not path.exists():
+            is_path = text.startswith((".", "/", "~")) or path.name.lower().endswith(_FILE_EXTENSIONS)
+            if (is_path or _cannot_be_hub_id(key, text, path)) and not path.exists():
                 place = find_place(places, item_key)
                 where = place.value if place else ""
-                is_model = key in _MODELS and not (is_path and where)
+                is_model = key in _MODEL_KEYS and not (is_path and where)
                 mistakes.append(_missing_file_error(text, path, where, is_model))
     return mistakes
 
@@ -53,7 +53,7 @@ def _local_path(text: str) -> Path:
 
 def _missing_file_error(text: str, path: Path, where: str, is_model: bool) -> UserError:
     siblings = {other.name: other for other in path.parent.glob("*")}
-    near = closest(path.name, siblings)
+    near = find_closest(path.name, siblings)
     fix = ""
     if near:
         fix = t("Did you mean {near}?", siblings[near])
@@ -67,15 +67,17 @@ def _missing_file_error(text: str, path: Path, where: str, is_model: bool) -> Us
     return UserError(t("no such file: {path}", path), where=where, fix=fix)
 
 
-def must_exist(*, model: str | Sequence[str] | None = None, judge: str | None = None, data: Sequence[str] = ()) -> None:
+def check_paths_exist(
+    *, model: str | Sequence[str] | None = None, judge: str | None = None, data: Sequence[str] = ()
+) -> None:
     """Raise UserError for a model, judge or data that is certainly missing, before the slow import of PyTorch."""
     models = model if model is None or isinstance(model, str) else list(model)
-    mistakes = missing_files({"model": models, "judge": {"use": judge}, "data": {"path": list(data)}}, {})
+    mistakes = find_missing_files({"model": models, "judge": {"use": judge}, "data": {"path": list(data)}}, {})
     if mistakes:
         raise UserErrors(mistakes) if len(mistakes) > 1 else mistakes[0]
 
 
-def no_folder(output: Any, places: Mapping[Key, SettingPlace]) -> list[UserError]:
+def check_output_folder(output: Any, places: Mapping[Key, SettingPlace]) -> list[UserError]:
     """Return an error if no run folder can be created at `output`, because of a file or missing permissions."""
     if not isinstance(output, str):
         return []
@@ -91,7 +93,7 @@ def no_folder(output: Any, places: Mapping[Key, SettingPlace]) -> list[UserError
     return [UserError(what, where=where, fix="Choose another `output`")]
 
 
-def _is_no_hub_id(key: Key, text: str, path: Path) -> bool:
+def _cannot_be_hub_id(key: Key, text: str, path: Path) -> bool:
     """Return whether `text` must be a local path rather than a Hub id.
 
     That holds for a model or dataset that is a single unknown word or whose parent folder exists, and for a model or
@@ -99,17 +101,17 @@ def _is_no_hub_id(key: Key, text: str, path: Path) -> bool:
     """
     if key[-1] != "path" and text.count("/") > 1 and ":" not in text:
         return True
-    is_model_or_data = key in _MODELS or key[-1] == "path"
+    is_model_or_data = key in _MODEL_KEYS or key[-1] == "path"
     return (
         is_model_or_data
-        and text != EARLIER_SMALL
-        and ("/" in text or not hub_name(text))
+        and text != LEGACY_SMALL_MODEL
+        and ("/" in text or not resolve_hub_id(text))
         and ":" not in text
         and path.parent.is_dir()
     )
 
 
-def _texts(values: Any, key: Key) -> Iterator[tuple[Key, str]]:
+def _strings_at_key(values: Any, key: Key) -> Iterator[tuple[Key, str]]:
     """Yield the string at `key`, or each string of the list there, with its full key."""
     for name in key:
         if not isinstance(values, Mapping):

@@ -98,10 +98,10 @@ class AlarmConfig(Section):
     )
 
 
-_NAMES = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}
+_NAME_LIST_SCHEMA = {"anyOf": [{"type": "string"}, {"type": "array", "items": {"type": "string"}}]}
 
 
-def _separate(value: Any) -> Any:
+def _split_names(value: Any) -> Any:
     """Convert a list of names, or a comma-separated string, to a tuple. Other values are left to validation."""
     names = value.split(",") if isinstance(value, str) else value
     if not isinstance(names, list):
@@ -117,7 +117,7 @@ class OnlineConfig(SamplingRunConfig):
         None,
         description="A custom function, file.py:function, that computes advantages from scores; see the Extend page.",
     )
-    tools: Annotated[tuple[Text, ...], BeforeValidator(_separate), WithJsonSchema(_NAMES)] = Field(
+    tools: Annotated[tuple[Text, ...], BeforeValidator(_split_names), WithJsonSchema(_NAME_LIST_SCHEMA)] = Field(
         (),
         description=(
             "Tools that the model can call: `calculator`, `python`, or custom functions as module:function or "

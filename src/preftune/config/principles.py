@@ -53,13 +53,13 @@ class Principles(Section):
     )
 
 
-def load(path: Path) -> Principles:
+def load_principles(path: Path) -> Principles:
     """Load a .yaml file of principles. Raises UserError, with the file and key, if it is invalid."""
     if not path.is_file():
         raise UserError(
             "no such file", where=str(path), fix="Start from recipes/principles.yml; `preftune recipes` writes it."
         )
-    config = configfile.load(Principles, path)
+    config = configfile.load_config(Principles, path)
     missing = []
     if config.comparison:
         missing = [name for name in ("{prompt}", "{choice}", "{a}", "{b}") if name not in config.comparison]

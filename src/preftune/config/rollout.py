@@ -9,14 +9,14 @@ from urllib.parse import urlsplit
 
 from pydantic import Field, model_validator
 
-from preftune.config.choices import is_code
+from preftune.config.choices import is_code_reference
 from preftune.config.file import Section, refuse
 from preftune.config.judge import JudgeConfig
 from preftune.config.run import DataConfig, Positive, RunConfig, Share, Text, Texts
 from preftune.language import t
 
-LOOPBACK = ("127.0.0.1", "localhost", "::1")
-OURS = (
+LOOPBACK_HOSTS = ("127.0.0.1", "localhost", "::1")
+RESERVED_VLLM_ARGUMENTS = (
     "--api-key",
     "--dtype",
     "--generation-config",
@@ -33,8 +33,8 @@ OURS = (
 """Arguments of `vllm serve` that Preftune sets itself or doesn't allow."""
 
 
-NO_OWN_LOGITS = "vLLM cannot call a function of yours for the `logits`: take the built-in engine"
-PLACED = "PREFTUNE_SAMPLERS"
+CUSTOM_LOGITS_UNSUPPORTED = "vLLM cannot call a function of yours for the `logits`: take the built-in engine"
+SAMPLER_URLS_VARIABLE = "PREFTUNE_SAMPLERS"
 """The environment variable with the addresses of the vLLM servers that the cluster launcher started for this run."""
 
 
@@ -45,7 +45,7 @@ class EngineName(StrEnum):
     vllm = "vllm"
 
 
-def vllm_refuses(temperature: float) -> str:
+def check_vllm_temperature(temperature: float) -> str:
     """Return why vLLM cannot sample at this temperature, or an empty string if it can.
 
     vLLM silently raises temperatures below 0.01 and rejects those above 2.
@@ -98,7 +98,7 @@ class VllmConfig(Section):
             why = t(
                 "{url} is another machine: set `remote: true` to send prompts and weights there without encryption", url
             )
-            refuse(parts.hostname not in LOOPBACK and not self.remote, "urls", why)
+            refuse(parts.hostname not in LOOPBACK_HOSTS and not self.remote, "urls", why)
         for name in ("python", "arguments"):
             refuse(
                 self.urls and getattr(self, name),
@@ -107,13 +107,17 @@ class VllmConfig(Section):
             )
         for word in self.arguments:
             name = word.partition("=")[0].replace("_", "-")
-            refuse(name in OURS, "arguments", t("`arguments` cannot have {name}: it is set by Preftune", name))
+            refuse(
+                name in RESERVED_VLLM_ARGUMENTS,
+                "arguments",
+                t("`arguments` cannot have {name}: it is set by Preftune", name),
+            )
         return self
 
     @property
     def addresses(self) -> tuple[str, ...]:
         """The servers that are already running: `urls`, or those that the cluster launcher started."""
-        return self.urls or tuple(os.environ.get(PLACED, "").split())
+        return self.urls or tuple(os.environ.get(SAMPLER_URLS_VARIABLE, "").split())
 
 
 class RolloutConfig(Section):
@@ -148,7 +152,7 @@ class RolloutConfig(Section):
     )
     vllm: VllmConfig = Field(VllmConfig.model_validate({}), description="The vLLM servers, for `engine: vllm`.")
 
-    def temperature_of(self, number: int) -> float:
+    def temperature_for_round(self, number: int) -> float:
         """Return the temperature of round `number`, counted from 1."""
         if isinstance(self.temperature, tuple):
             return self.temperature[number - 1]
@@ -166,7 +170,7 @@ class RolloutConfig(Section):
             temperatures = [("temperature", temperature) for temperature in by_round]
             temperatures.append(("eval_temperature", self.eval_temperature))
             for name, temperature in temperatures:
-                why = vllm_refuses(temperature)
+                why = check_vllm_temperature(temperature)
                 refuse(why, f"rollout.{name}", why)
         return self
 
@@ -193,7 +197,9 @@ class SamplingRunConfig(RunConfig):
     @property
     def every_row(self) -> bool:
         """Whether rows with the same prompt stay separate, because custom code reads their other columns."""
-        return any(judge.use is not None and is_code(judge.use) for judge in (self.judge, *self.judge.parts.values()))
+        return any(
+            judge.use is not None and is_code_reference(judge.use) for judge in (self.judge, *self.judge.parts.values())
+        )
 
     def reads(self, column: str) -> bool:
         """Return whether the run passes this column on unchanged. Custom code receives all columns."""
@@ -203,7 +209,7 @@ class SamplingRunConfig(RunConfig):
     def _check_samplers(self) -> SamplingRunConfig:
         rollout: RolloutConfig = self.rollout  # type: ignore[attr-defined]
         samplers = self.cluster is not None and self.cluster.samplers
-        refuse(self.logits and rollout.engine is EngineName.vllm, "logits", NO_OWN_LOGITS)
+        refuse(self.logits and rollout.engine is EngineName.vllm, "logits", CUSTOM_LOGITS_UNSUPPORTED)
         why = "`samplers` are vLLM servers: set `rollout.engine: vllm`"
         refuse(samplers and rollout.engine is not EngineName.vllm, "cluster.samplers", why)
         refuse(

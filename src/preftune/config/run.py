@@ -8,7 +8,7 @@ from typing import Annotated, Any, ClassVar, Literal, TypeVar, get_args
 from pydantic import BaseModel, BeforeValidator, Field, WithJsonSchema, model_validator
 from pydantic.json_schema import GetJsonSchemaHandler
 
-from preftune.config.choices import OnError, Precision, SystemTurns, is_code
+from preftune.config.choices import OnError, Precision, SystemTurns, is_code_reference
 from preftune.config.file import Section, refuse, with_defaults
 from preftune.language import t
 
@@ -25,7 +25,7 @@ def _as_tuple(value: Any) -> Any:
     return value
 
 
-def _no_tracker(value: Any) -> Any:
+def _parse_trackers(value: Any) -> Any:
     if value in (None, "none"):
         return ()
     return _as_tuple(value)
@@ -41,16 +41,16 @@ Tracker = Literal["tensorboard", "wandb", "trackio", "mlflow", "swanlab"]
 _TRACKERS_SCHEMA = {
     "anyOf": [{"enum": [*get_args(Tracker), "none"]}, {"type": "array", "items": {"enum": [*get_args(Tracker)]}}]
 }
-Trackers = Annotated[tuple[Tracker, ...], BeforeValidator(_no_tracker), WithJsonSchema(_TRACKERS_SCHEMA)]
+Trackers = Annotated[tuple[Tracker, ...], BeforeValidator(_parse_trackers), WithJsonSchema(_TRACKERS_SCHEMA)]
 
 
-FROZEN = {"lr": 3e-3, "epochs": 10, "prompts_per_step": 64}
+FROZEN_BACKBONE_DEFAULTS = {"lr": 3e-3, "epochs": 10, "prompts_per_step": 64}
 """Defaults for a reward model with a frozen backbone, where only the score head is trained.
 
 With 100 and with 400 human preference pairs (HH, SmolLM2), longer training and weight decay did not improve the
 held-out loss.
 """
-LORA_LR = 10
+LORA_LR_FACTOR = 10
 """The factor by which LoRA raises the default learning rate.
 
 TRL's scripts use the same ratio: 2e-4 instead of 2e-5 for SFT, and 5e-6 instead of 5e-7 for DPO.
@@ -421,7 +421,7 @@ class RunConfig(Section):
     method: Any = Field(description="Settings of the method.")  # each method substitutes its settings class
 
     @property
-    def less_memory(self) -> str:
+    def out_of_memory_advice(self) -> str:
         """Advice on what to change after running out of memory."""
         less = t("Run the same command again with tokens_per_microbatch below {tokens}.", self.tokens_per_microbatch)
         return less + t(
@@ -443,7 +443,7 @@ class RunConfig(Section):
         )
         defaults = {}
         if self.frozen:
-            defaults = FROZEN
+            defaults = FROZEN_BACKBONE_DEFAULTS
         elif self.lora is not None:
             defaults = {"lr": type(self).lora_lr()}
         for name, value in defaults.items():
@@ -454,7 +454,7 @@ class RunConfig(Section):
     @classmethod
     def lora_lr(cls) -> float:
         """Return the default `lr` with LoRA."""
-        return float(f"{LORA_LR * cls.model_fields['lr'].default:.3g}")
+        return float(f"{LORA_LR_FACTOR * cls.model_fields['lr'].default:.3g}")
 
     @model_validator(mode="after")
     def _check_reference_settings(self) -> RunConfig:
@@ -479,14 +479,14 @@ class RunConfig(Section):
     def _check_custom_code(self) -> RunConfig:
         why = "`{}` names code of your own, file.py:name"
         refuse(
-            self.loss and not is_code(self.loss),
+            self.loss and not is_code_reference(self.loss),
             "loss",
             t("{why}. Other losses are methods: see `preftune methods`", why.format("loss")),
         )
-        refuse(not all(map(is_code, self.callbacks)), "callbacks", why.format("callbacks"))
+        refuse(not all(map(is_code_reference, self.callbacks)), "callbacks", why.format("callbacks"))
         for name in ("advantages", "logits"):
             function = getattr(self, name, None)
-            refuse(function and not is_code(function), name, why.format(name))
+            refuse(function and not is_code_reference(function), name, why.format(name))
         return self
 
     @model_validator(mode="after")
@@ -564,7 +564,7 @@ class RunConfig(Section):
 Config = TypeVar("Config", bound=RunConfig)
 
 
-def run_config(
+def make_run_config_class(
     settings: type[BaseModel],
     defaults: Mapping[str, Any],
     *,

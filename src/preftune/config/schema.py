@@ -14,15 +14,21 @@ from typing import Any, Literal, Union, get_args, get_origin
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 
-from preftune.config.foreign import NAMES, ForeignSetting, translate
+from preftune.config.foreign import FOREIGN_SETTING_NAMES, ForeignSetting, translate_setting
 from preftune.language import listed, t
 
-_WORDS = {int: t("whole number"), float: t("number"), bool: t("true or false"), str: t("text"), type(None): t("null")}
-_BARE = re.compile(r"[a-z][a-z0-9_./-]*")
-_NOT_TEXT = frozenset({"true", "false", "null", "yes", "no", "on", "off", "y", "n"})
+_TYPE_NAMES = {
+    int: t("whole number"),
+    float: t("number"),
+    bool: t("true or false"),
+    str: t("text"),
+    type(None): t("null"),
+}
+_BARE_WORD = re.compile(r"[a-z][a-z0-9_./-]*")
+_YAML_KEYWORDS = frozenset({"true", "false", "null", "yes", "no", "on", "off", "y", "n"})
 _ESCAPED = re.compile("[\\x7f-\\x9f\\u2028\\u2029\\ufeff\\ufffe\\uffff]")
-_CLOSE_ENOUGH = 0.65
-_SURELY_MEANT = 0.75
+_MIN_SIMILARITY = 0.65
+_MIN_TYPO_SCORE = 0.75
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +53,7 @@ class SettingRow:
         return re.split(r": | \(|, |[：（，]", sentence)[0]
 
 
-def keys(kind: type[BaseModel], prefix: str = "", given: BaseModel | None = None) -> Iterator[SettingRow]:
+def iter_settings(kind: type[BaseModel], prefix: str = "", given: BaseModel | None = None) -> Iterator[SettingRow]:
     """Yield every key in order, each section before its keys. `given` holds the values to show as defaults."""
     for name, field in kind.model_fields.items():
         if name in getattr(kind, "unused", ()):
@@ -59,22 +65,22 @@ def keys(kind: type[BaseModel], prefix: str = "", given: BaseModel | None = None
             value = None
         else:
             value = field.get_default(call_default_factory=True)
-        section = section_of(kind, name)
+        section = get_section_class(kind, name)
         default = ""
         if not required and not isinstance(value, BaseModel):
-            default = as_yaml(value)
+            default = format_yaml_value(value)
         yield SettingRow(
-            prefix + name, type_words(field.annotation), default, field.description or "", required, section
+            prefix + name, describe_type(field.annotation), default, field.description or "", required, section
         )
         if section is not None:
-            yield from keys(section, f"{prefix}{name}.", value if isinstance(value, BaseModel) else None)
+            yield from iter_settings(section, f"{prefix}{name}.", value if isinstance(value, BaseModel) else None)
 
 
-def template(kind: type[BaseModel]) -> str:
+def render_config_template(kind: type[BaseModel]) -> str:
     """Return commented YAML with every key, its description and its default. Optional sections are commented out."""
     lines: list[str] = []
     disabled_sections: tuple[str, ...] = ()  # dotted prefixes of the sections that are null by default
-    for row in keys(kind):
+    for row in iter_settings(kind):
         depth = row.key.count(".")
         is_disabled = row.key.startswith(disabled_sections)
         indent = "  " * depth
@@ -95,23 +101,23 @@ def template(kind: type[BaseModel]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def section_of(kind: type[BaseModel], name: str | int) -> type[BaseModel] | None:
+def get_section_class(kind: type[BaseModel], name: str | int) -> type[BaseModel] | None:
     """Return the class of a field that is a section (possibly optional), or None."""
     field = kind.model_fields.get(str(name))
     if field is None:
         return None
-    return _section(field.annotation)
+    return _section_class(field.annotation)
 
 
-def sections_of(kind: type[BaseModel], name: str) -> type[BaseModel] | None:
+def get_named_sections_class(kind: type[BaseModel], name: str) -> type[BaseModel] | None:
     """Return the value class of a field that maps names to sections, or None."""
     field = kind.model_fields.get(name)
     if field is None or get_origin(field.annotation) is not dict:
         return None
-    return _section(get_args(field.annotation)[1])
+    return _section_class(get_args(field.annotation)[1])
 
 
-def walk(kind: type[BaseModel], location: Sequence[str | int]) -> tuple[str | int, ...]:
+def error_location_to_key(kind: type[BaseModel], location: Sequence[str | int]) -> tuple[str | int, ...]:
     """Reduce a pydantic error location to keys and list indices, dropping the names of union members."""
     key: list[str | int] = []
     current: type[BaseModel] | None = kind
@@ -120,24 +126,24 @@ def walk(kind: type[BaseModel], location: Sequence[str | int]) -> tuple[str | in
             continue
         key.append(part)
         if current is not None:
-            current = section_of(current, part)
+            current = get_section_class(current, part)
     return tuple(key)
 
 
-def optional(kind: type[BaseModel], key: Sequence[str | int]) -> bool:
+def allows_null(kind: type[BaseModel], key: Sequence[str | int]) -> bool:
     """Return whether null is allowed at a key."""
-    field = _field(kind, key)
+    field = _get_field(kind, key)
     return field is not None and type(None) in get_args(field.annotation)
 
 
-def counterpart(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetting | None:
+def find_equivalent_setting(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetting | None:
     """Resolve an unknown key that is another tool's name for a setting, or that omits its section. Does not guess."""
     name = str(key[-1]).rpartition(".")[2].replace("-", "_")
-    valid_keys = keys_of(kind)
+    valid_keys = list_setting_keys(kind)
     full_key = ".".join(map(str, key))
     if full_key in valid_keys:
         return ForeignSetting(full_key, same=True)
-    foreign = translate(full_key, valid_keys)
+    foreign = translate_setting(full_key, valid_keys)
     if foreign and foreign.key:
         return foreign
     same_name = [valid for valid in valid_keys if valid.rpartition(".")[2] == name]
@@ -148,15 +154,15 @@ def counterpart(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetti
     return ForeignSetting(shallowest[0], same=len(shallowest) == len(key) == 1)
 
 
-def meant(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetting | None:
+def suggest_setting(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetting | None:
     """Suggest the setting that an unknown key most likely means, by equivalence or as a typo. None if there is none."""
-    equivalent = counterpart(kind, key)
+    equivalent = find_equivalent_setting(kind, key)
     if equivalent:
         return equivalent
     section = ".".join(str(part) for part in key[:-1])
     name = str(key[-1]).rpartition(".")[2].replace("-", "_")
-    valid_keys = keys_of(kind)
-    scores = {valid: _typing_mistake(name, valid.rpartition(".")[2]) for valid in valid_keys}
+    valid_keys = list_setting_keys(kind)
+    scores = {valid: _typo_score(name, valid.rpartition(".")[2]) for valid in valid_keys}
 
     def rank(valid: str) -> float:
         """Break near ties in favour of the same section and of shallow keys."""
@@ -164,70 +170,70 @@ def meant(kind: type[BaseModel], key: Sequence[str | int]) -> ForeignSetting | N
         return scores[valid] + section_bonus - 0.01 * valid.count(".")
 
     best = max(valid_keys, key=rank)
-    if scores[best] >= _SURELY_MEANT:
+    if scores[best] >= _MIN_TYPO_SCORE:
         return ForeignSetting(best)
-    foreign_names = get_close_matches(name, NAMES, 1, 0.9)
+    foreign_names = get_close_matches(name, FOREIGN_SETTING_NAMES, 1, 0.9)
     if foreign_names:
-        return translate(foreign_names[0], valid_keys)
+        return translate_setting(foreign_names[0], valid_keys)
     return None
 
 
 @cache
-def keys_of(kind: type[BaseModel]) -> tuple[str, ...]:
+def list_setting_keys(kind: type[BaseModel]) -> tuple[str, ...]:
     """Return the dotted names of all keys."""
-    return tuple(row.key for row in keys(kind))
+    return tuple(row.key for row in iter_settings(kind))
 
 
-def closest(word: str, words: Iterable[str]) -> str | None:
+def find_closest(word: str, words: Iterable[str]) -> str | None:
     """Return the entry of `words` that is most similar to `word`, or None if none is close."""
     scored = ((_similarity(word, other), other) for other in words)
     score, best = max(scored, default=(0.0, ""), key=lambda pair: pair[0])
-    return best if score > _CLOSE_ENOUGH else None
+    return best if score > _MIN_SIMILARITY else None
 
 
-def as_yaml(value: Any) -> str:
+def format_yaml_value(value: Any) -> str:
     """Format a value as one line of YAML: JSON, with plain words unquoted and characters that YAML alters escaped."""
-    if isinstance(value, str) and _BARE.fullmatch(value) and value not in _NOT_TEXT:
+    if isinstance(value, str) and _BARE_WORD.fullmatch(value) and value not in _YAML_KEYWORDS:
         return value
     return _ESCAPED.sub(lambda match: f"\\u{ord(match.group()):04x}", json.dumps(value, ensure_ascii=False))
 
 
-def type_words(annotation: Any) -> str:
+def describe_type(annotation: Any) -> str:
     """Describe a type in plain words: `int | None` is "whole number or null"."""
     origin = get_origin(annotation)
     arguments = get_args(annotation)
     if origin is Literal:
         return " | ".join(str(choice) for choice in arguments)
     if origin in (Union, types.UnionType):
-        return listed(map(type_words, arguments), " or ")
+        return listed(map(describe_type, arguments), " or ")
     if origin in (tuple, list):
-        inner = {type_words(argument) for argument in arguments if argument is not Ellipsis}
+        inner = {describe_type(argument) for argument in arguments if argument is not Ellipsis}
         return t("list of {kind}", inner.pop()) if len(inner) == 1 else t("list")
     if origin is dict:
-        return t("mapping of {names} to {values}", *map(type_words, arguments))
+        return t("mapping of {names} to {values}", *map(describe_type, arguments))
     if hasattr(annotation, "__metadata__"):
-        return type_words(arguments[0])
-    if _section(annotation):
+        return describe_type(arguments[0])
+    if _section_class(annotation):
         return t("section")
-    return _WORDS.get(annotation, getattr(annotation, "__name__", str(annotation)))
+    return _TYPE_NAMES.get(annotation, getattr(annotation, "__name__", str(annotation)))
 
 
-def _field(kind: type[BaseModel], key: Sequence[str | int]) -> FieldInfo | None:
+def _get_field(kind: type[BaseModel], key: Sequence[str | int]) -> FieldInfo | None:
     current: type[BaseModel] | None = kind
     field: FieldInfo | None = None
     for part in key:
         if current is None:
             return None
         field = current.model_fields.get(str(part))
-        current = section_of(current, part)
+        current = get_section_class(current, part)
     return field
 
 
-def _section(annotation: Any) -> type[BaseModel] | None:
+def _section_class(annotation: Any) -> type[BaseModel] | None:
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return annotation
     if get_origin(annotation) in (Union, types.UnionType):
-        return next((section for section in map(_section, get_args(annotation)) if section), None)
+        return next((section for section in map(_section_class, get_args(annotation)) if section), None)
     return None
 
 
@@ -245,7 +251,7 @@ def _similarity(wrong: str, right: str) -> float:
     return ratio
 
 
-def _typing_mistake(wrong: str, right: str) -> float:
+def _typo_score(wrong: str, right: str) -> float:
     """Score how likely `wrong` is `right` with a typo or an extra word.
 
     This is stricter than `_similarity`, because a wrong suggestion is worse than none.

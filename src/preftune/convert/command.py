@@ -32,15 +32,15 @@ def convert(
     ] = None,
 ) -> None:
     """Convert a config of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP. Nothing in OLD is run."""
-    from preftune.cli.console import progress_console, say
-    from preftune.convert import convert as run
-    from preftune.language import spoken
+    from preftune.cli.console import print_result, progress_console
+    from preftune.convert import convert_config as run
+    from preftune.language import translate_for_terminal
 
     if output is not None and output.exists():
         raise UserError("this file exists already", where=str(output), fix="Choose another --output, or remove it.")
     result = run(old, method)
     if output is None:
-        say(result.yaml)
+        print_result(result.yaml)
     else:
         output.parent.mkdir(parents=True, exist_ok=True)
         output.write_text(result.yaml, encoding="utf-8")
@@ -53,7 +53,7 @@ def convert(
     if result.left:
         report("Not in it:")
         for reason, names in result.left.items():
-            report(f"  {', '.join(names)}: {spoken(reason)}")
+            report(f"  {', '.join(names)}: {translate_for_terminal(reason)}")
     if result.missing:
         report(t("Fill in: {keys}", ", ".join(result.missing)))
     if output is not None:

@@ -10,17 +10,17 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
-from preftune.convert.draft import Draft, named
-from preftune.convert.old import Computed
+from preftune.convert.draft import ConfigDraft, add_hub_prefix
+from preftune.convert.old import RuntimeValue
 from preftune.data.formats import read, read_prompts
 from preftune.data.formats.files import is_data_name
-from preftune.data.formats.recognise import OF_LLAMAFACTORY
+from preftune.data.formats.recognise import LLAMAFACTORY_FIELDS
 from preftune.errors import UserError
 from preftune.language import t
 
 _ROWS_TO_TRY = 20
-_FIELDS = {
-    **OF_LLAMAFACTORY,
+_FIELD_BY_COLUMN_OPTION = {
+    **LLAMAFACTORY_FIELDS,
     "field_instruction": "instruction",
     "field_input": "input",
     "field_output": "output",
@@ -30,7 +30,7 @@ _FIELDS = {
     "field_system": "system",
 }
 """Maps column options in LLaMA-Factory's and axolotl's dataset descriptions to our field names."""
-_OF_SWIFT = {
+_SWIFT_FIELDS = {
     "query": "prompt",
     "response": "completion",
     "rejected_response": "rejected",
@@ -38,7 +38,7 @@ _OF_SWIFT = {
 }
 """Maps ms-swift's field names to ours. Its `columns` setting is keyed by the file's column."""
 
-_KEYS = {
+_SETTINGS_BY_FIELD = {
     "prompt": ("prompt_key", "input_key"),
     "completion": ("output_key",),
     "chosen": ("chosen_key",),
@@ -46,14 +46,14 @@ _KEYS = {
     "label": ("label_key",),
 }
 """Maps our field to the settings that name its column in OpenRLHF, verl and PaddleNLP."""
-_COLUMN_SETTINGS = ("columns", *chain.from_iterable(_KEYS.values()))
-_DATA = ("dataset", "datasets", "dataset_name", "data_path", "data_files")
-_LIMIT_IS_OF_ALL = "`data.limit` counts the records of all files together, so each file is used whole"
-_HELD_OUT = ("eval_dataset", "val_dataset", "test_datasets")
+_COLUMN_SETTINGS = ("columns", *chain.from_iterable(_SETTINGS_BY_FIELD.values()))
+_TRAIN_DATA_SETTINGS = ("dataset", "datasets", "dataset_name", "data_path", "data_files")
+_GLOBAL_LIMIT_REASON = "`data.limit` counts the records of all files together, so each file is used whole"
+_EVAL_DATA_SETTINGS = ("eval_dataset", "val_dataset", "test_datasets")
 
 
 @dataclass
-class _DataPart:
+class _DatasetSpec:
     """One dataset."""
 
     path: str
@@ -61,13 +61,13 @@ class _DataPart:
     columns: dict[str, str] = field(default_factory=dict)
 
 
-def models_and_data(d: Draft, folder: Path) -> None:
+def convert_models_and_data(d: ConfigDraft, folder: Path) -> None:
     """Set the model, the reference model, and the training and evaluation data. `folder` holds the source config."""
     _set_models(d)
     _set_datasets(d, folder)
 
 
-def _set_models(draft: Draft) -> None:
+def _set_models(draft: ConfigDraft) -> None:
     adapter = draft("adapter_name_or_path", "lora_model_dir", "adapters")
     if isinstance(adapter, list) and adapter:
         adapter = adapter[0]
@@ -76,44 +76,46 @@ def _set_models(draft: Draft) -> None:
     else:
         model = draft("model_name_or_path", "model", "model_id_or_path")
         if isinstance(model, str):
-            draft.set("model", named(model, draft.hub))
+            draft.set("model", add_hub_prefix(model, draft.hub))
     reference = draft("ref_model", "ref_model_name_or_path")
     if not isinstance(reference, str):
         return
     if reference != draft.peek("model_name_or_path", "model"):
-        draft.set("reference", named(reference, draft.hub))
+        draft.set("reference", add_hub_prefix(reference, draft.hub))
     else:
-        draft.same.update(draft.written("ref_model", "ref_model_name_or_path"))
+        draft.same.update(draft.source_names("ref_model", "ref_model_name_or_path"))
 
 
-def _set_datasets(draft: Draft, folder: Path) -> None:
-    parts = [*_parts(draft, folder, _DATA)]
-    held_out = [*_parts(draft, folder, _HELD_OUT)]
-    _of_trl(draft, parts, held_out)
+def _set_datasets(draft: ConfigDraft, folder: Path) -> None:
+    parts = [*_iter_datasets(draft, folder, _TRAIN_DATA_SETTINGS)]
+    held_out = [*_iter_datasets(draft, folder, _EVAL_DATA_SETTINGS)]
+    _apply_trl_splits(draft, parts, held_out)
     if parts:
-        _columns(draft, parts)
+        _apply_column_settings(draft, parts)
         for name in draft.old.data_changes:
             reason = t("rows are recognised, not changed by code: see `preftune data show {path}`", parts[0].path)
             draft.left.setdefault(name, reason)
-        _set(draft, "data", parts, _DATA)
+        _set_data_section(draft, "data", parts, _TRAIN_DATA_SETTINGS)
     if held_out:
-        _set(draft, "eval_data", held_out, _HELD_OUT)
+        _set_data_section(draft, "eval_data", held_out, _EVAL_DATA_SETTINGS)
     if len(parts) > 1 and draft.old.tool == "LLaMA-Factory":
-        draft.leave(_LIMIT_IS_OF_ALL, "data.limit")
-    weights = draft.texts("interleave_probs", "dataset_probs")
+        draft.leave(_GLOBAL_LIMIT_REASON, "data.limit")
+    weights = draft.strings("interleave_probs", "dataset_probs")
     if len(parts) > 1 and len(weights) == len(parts):
         draft.set("data.weights", [float(weight) for weight in weights])
 
 
-def _columns(draft: Draft, parts: list[_DataPart]) -> None:
+def _apply_column_settings(draft: ConfigDraft, parts: list[_DatasetSpec]) -> None:
     """Apply the column names that are set in top-level settings instead of in a dataset entry."""
     if draft.old.tool == "ms-swift":
         renamed = draft("columns")
         if isinstance(renamed, Mapping):
-            parts[0].columns = {_OF_SWIFT.get(str(name), str(name)): str(column) for column, name in renamed.items()}
+            parts[0].columns = {
+                _SWIFT_FIELDS.get(str(name), str(name)): str(column) for column, name in renamed.items()
+            }
     if draft.old.tool in ("TRL", "axolotl", "LLaMA-Factory", "ms-swift"):
         return
-    for field_name, names in _KEYS.items():
+    for field_name, names in _SETTINGS_BY_FIELD.items():
         column = draft.peek(*names)
         if not isinstance(column, str):
             continue
@@ -122,12 +124,12 @@ def _columns(draft: Draft, parts: list[_DataPart]) -> None:
         if draft.old.tool == "PaddleNLP":
             column += ".0"  # its prompts and responses are lists with one string
         if column == field_name:
-            draft.same.update(draft.written(*names))
+            draft.same.update(draft.source_names(*names))
         else:
             parts[0].columns[field_name] = column
 
 
-def _parts(draft: Draft, folder: Path, names: tuple[str, ...]) -> Iterator[_DataPart]:
+def _iter_datasets(draft: ConfigDraft, folder: Path, names: tuple[str, ...]) -> Iterator[_DatasetSpec]:
     """Yield the datasets that the source lists under one of the settings `names`."""
     entries = draft.peek(*names)
     tool = draft.old.tool
@@ -137,24 +139,26 @@ def _parts(draft: Draft, folder: Path, names: tuple[str, ...]) -> Iterator[_Data
         return
     if not isinstance(entries, list):
         entries = [entries]
-    dataset_info = _dataset_info(draft, folder) if tool == "LLaMA-Factory" else {}
-    may_be_folder = tool == "PaddleNLP" and names == _DATA and "dataset_name_or_path" in draft.old.settings
+    dataset_info = _load_dataset_info(draft, folder) if tool == "LLaMA-Factory" else {}
+    may_be_folder = (
+        tool == "PaddleNLP" and names == _TRAIN_DATA_SETTINGS and "dataset_name_or_path" in draft.old.settings
+    )
     for entry in entries:
         text = str(entry)
         if isinstance(entry, Mapping):
-            yield _of_mapping(draft, entry)
-        elif isinstance(entry, Computed):
+            yield _parse_dataset_entry(draft, entry)
+        elif isinstance(entry, RuntimeValue):
             draft.leave(entry.reason, names[0])
         elif tool == "LLaMA-Factory" and not text.endswith((".yaml", ".json", ".jsonl")):
-            yield _of_llamafactory(draft, text, dataset_info)
+            yield _resolve_llamafactory_dataset(draft, text, dataset_info)
         elif may_be_folder and not is_data_name(text):
             is_folder = text[0] in "./~" or Path(text).is_dir()
-            yield _DataPart(f"{entry}/train.json" if is_folder else text)
+            yield _DatasetSpec(f"{entry}/train.json" if is_folder else text)
         else:
-            yield _of_word(draft, text)
+            yield _parse_dataset_name(draft, text)
 
 
-def _sliced(draft: Draft, split: str) -> tuple[str, int | None]:
+def _parse_split(draft: ConfigDraft, split: str) -> tuple[str, int | None]:
     """Parse a split such as `test[:1000]` into a path suffix (`:test`; empty for train) and a row limit."""
     name, _, row_slice = split.partition("[")
     suffix = "" if name in ("", "train") else f":{name}"
@@ -166,21 +170,21 @@ def _sliced(draft: Draft, split: str) -> tuple[str, int | None]:
     return suffix, None
 
 
-def _of_word(draft: Draft, text: str) -> _DataPart:
+def _parse_dataset_name(draft: ConfigDraft, text: str) -> _DatasetSpec:
     """Parse a dataset name or file path, including ms-swift's `HF::owner/name:subset#1000`."""
     hub = draft.hub
     if text.endswith("]") and ":" in text:  # owner/name:train[:1000]
         name, _, split = re.sub(r"\[.*", "", text).rpartition(":")
-        split, limit = _sliced(draft, text.removeprefix(f"{name}:"))
-        return _DataPart(named(name, hub) + split, limit)
+        split, limit = _parse_split(draft, text.removeprefix(f"{name}:"))
+        return _DatasetSpec(add_hub_prefix(name, hub) + split, limit)
     name, _, count = text.partition("#")
     if "::" in name:
         hub_name, _, name = name.partition("::")
         hub = "" if hub_name == "HF" else "modelscope:"
-    return _DataPart(named(name, hub), int(count) if count.isdigit() else None)
+    return _DatasetSpec(add_hub_prefix(name, hub), int(count) if count.isdigit() else None)
 
 
-def _of_mapping(draft: Draft, entry: Mapping[str, Any]) -> _DataPart:
+def _parse_dataset_entry(draft: ConfigDraft, entry: Mapping[str, Any]) -> _DatasetSpec:
     """Parse an entry of axolotl's or TRL's `datasets`."""
     files = entry.get("data_files")
     if isinstance(files, list) and files:
@@ -190,7 +194,7 @@ def _of_mapping(draft: Draft, entry: Mapping[str, Any]) -> _DataPart:
     subset = entry.get("name")
     if subset and not files:
         path += f"/{subset}"
-    split, limit = _sliced(draft, str(entry.get("split") or ""))
+    split, limit = _parse_split(draft, str(entry.get("split") or ""))
     path += split
     options = dict(entry)
     kind = entry.get("type")
@@ -200,14 +204,14 @@ def _of_mapping(draft: Draft, entry: Mapping[str, Any]) -> _DataPart:
         text = "rows are recognised, not changed by code ({kind}): see `preftune data show {path}`"
         draft.left.setdefault("datasets.type", t(text, kind, path))
     columns = {
-        _FIELDS[name]: str(column)
+        _FIELD_BY_COLUMN_OPTION[name]: str(column)
         for name, column in options.items()
-        if name in _FIELDS and column and _FIELDS[name] != column
+        if name in _FIELD_BY_COLUMN_OPTION and column and _FIELD_BY_COLUMN_OPTION[name] != column
     }
-    return _DataPart(path, limit, columns)
+    return _DatasetSpec(path, limit, columns)
 
 
-def _dataset_info(draft: Draft, folder: Path) -> Mapping[str, Any]:
+def _load_dataset_info(draft: ConfigDraft, folder: Path) -> Mapping[str, Any]:
     """Load LLaMA-Factory's `dataset_info.json`, if it can be found. The key "" holds the dataset folder."""
     name = str(draft.peek("dataset_dir") or "data")
     ancestors = list(folder.resolve().parents)[:4]
@@ -225,11 +229,11 @@ def _dataset_info(draft: Draft, folder: Path) -> Mapping[str, Any]:
     return {"": name}
 
 
-def _of_llamafactory(draft: Draft, name: str, dataset_info: Mapping[str, Any]) -> _DataPart:
+def _resolve_llamafactory_dataset(draft: ConfigDraft, name: str, dataset_info: Mapping[str, Any]) -> _DatasetSpec:
     entry = dataset_info.get(name)
     if not isinstance(entry, Mapping):
         draft.comments["data.path"] = "a guess: dataset_info.json names the file"
-        return _DataPart(str(Path(dataset_info[""]) / f"{name}.json"))
+        return _DatasetSpec(str(Path(dataset_info[""]) / f"{name}.json"))
     hf_id = entry.get("hf_hub_url")
     modelscope_id = entry.get("ms_hub_url")
     hub_id = hf_id or modelscope_id
@@ -245,11 +249,15 @@ def _of_llamafactory(draft: Draft, name: str, dataset_info: Mapping[str, Any]) -
             path += f":{entry['split']}"
     else:
         path = str(Path(dataset_info[""]) / str(entry.get("file_name", f"{name}.json")))
-    columns = {_FIELDS.get(key, key): str(column) for key, column in (entry.get("columns") or {}).items()}
-    return _DataPart(path, entry.get("num_samples"), {key: column for key, column in columns.items() if key != column})
+    columns = {
+        _FIELD_BY_COLUMN_OPTION.get(key, key): str(column) for key, column in (entry.get("columns") or {}).items()
+    }
+    return _DatasetSpec(
+        path, entry.get("num_samples"), {key: column for key, column in columns.items() if key != column}
+    )
 
 
-def _of_trl(draft: Draft, parts: list[_DataPart], held_out: list[_DataPart]) -> None:
+def _apply_trl_splits(draft: ConfigDraft, parts: list[_DatasetSpec], held_out: list[_DatasetSpec]) -> None:
     """Apply TRL's separate settings for a dataset's config (subset) and splits."""
     if len(parts) != 1 or is_data_name(parts[0].path) or draft.old.tool not in ("TRL", "axolotl"):
         return
@@ -264,18 +272,18 @@ def _of_trl(draft: Draft, parts: list[_DataPart], held_out: list[_DataPart]) -> 
     if held_out:
         return
     if draft.peek("eval_strategy", "evaluation_strategy") in ("steps", "epoch") and draft.old.tool == "TRL":
-        held_out.append(_DataPart(f"{dataset}:{test_split or 'test'}"))
+        held_out.append(_DatasetSpec(f"{dataset}:{test_split or 'test'}"))
     else:
         draft.leave("it has no effect without eval_strategy", "dataset_test_split")
 
 
-def _set(draft: Draft, key: str, parts: list[_DataPart], names: tuple[str, ...]) -> None:
+def _set_data_section(draft: ConfigDraft, key: str, parts: list[_DatasetSpec], names: tuple[str, ...]) -> None:
     """Fill the section `key` (data or eval_data) from datasets that came from the settings `names`."""
     paths = [part.path for part in parts]
     if len(parts) == 1:
         draft.set(f"{key}.limit", parts[0].limit)
     elif any(part.limit for part in parts):
-        draft.leave(_LIMIT_IS_OF_ALL, *names)
+        draft.leave(_GLOBAL_LIMIT_REASON, *names)
     columns = parts[0].columns
     set_for_all = key == "data" and any(map(draft.has, _COLUMN_SETTINGS))
     if columns and (set_for_all or all(part.columns == columns for part in parts)):
@@ -288,10 +296,10 @@ def _set(draft: Draft, key: str, parts: list[_DataPart], names: tuple[str, ...])
     else:
         draft.claim(*names, "dataset_test_split")
     draft.set(f"{key}.path", paths[0] if len(paths) == 1 else paths, draft.comments.get(f"{key}.path", ""))
-    _try(draft, key, paths)
+    _check_local_files(draft, key, paths)
 
 
-def _try(draft: Draft, key: str, paths: list[str]) -> None:
+def _check_local_files(draft: ConfigDraft, key: str, paths: list[str]) -> None:
     """Read the first rows of local files, and drop the column mapping if the format is recognised without it."""
     local = [path for path in paths if Path(path).is_file()]
     if not local:

@@ -7,18 +7,18 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from preftune.config.foreign import NAMES, ForeignSetting, translate
-from preftune.config.schema import as_yaml, counterpart, keys
-from preftune.convert.old import OFF, OWN_FILE, Computed, Old, tools
+from preftune.config.foreign import FOREIGN_SETTING_NAMES, ForeignSetting, translate_setting
+from preftune.config.schema import find_equivalent_setting, format_yaml_value, iter_settings
+from preftune.convert.old import CUSTOM_CODE_FILE, DISABLED_VALUES, RuntimeValue, SourceConfig, load_tools
 from preftune.data.formats.files import is_data_name
 from preftune.language import t
-from preftune.methods import find
+from preftune.methods import find_method
 
-_CHANGES_IF_OFF = ("shuffle", "shuffle_dataset", "apply_chat_template", "use_chat_template", "do_sample")
+_ON_BY_DEFAULT = ("shuffle", "shuffle_dataset", "apply_chat_template", "use_chat_template", "do_sample")
 """Settings that are on by default, so that turning them off has an effect."""
 
 
-def named(word: str, hub: str) -> str:
+def add_hub_prefix(word: str, hub: str) -> str:
     """Prefix a Hub id with `hub`, and return a local path unchanged."""
     looks_like_id = re.fullmatch(r"[\w.-]+/[\w.-]+(:[\w./-]+)?", word)
     if looks_like_id and not Path(word).exists() and not is_data_name(word):
@@ -26,13 +26,13 @@ def named(word: str, hub: str) -> str:
     return word
 
 
-class Draft:
+class ConfigDraft:
     """The config being built, with access to the source settings by our names: `draft("lr")`.
 
     The settings that a rule reads are recorded as the sources of the value that it sets.
     """
 
-    def __init__(self, old: Old) -> None:
+    def __init__(self, old: SourceConfig) -> None:
         self.old = old
         self.method = ""
         self.steps = 1
@@ -45,7 +45,7 @@ class Draft:
         """Maps each source setting that is left out to the reason."""
         self.same: set[str] = set()
         """Source settings that have no effect in either tool."""
-        tool = tools()[old.tool]
+        tool = load_tools()[old.tool]
         priority = {name: index for index, name in enumerate(tool.names)}
         by_priority = sorted(old.settings, key=lambda name: priority.get(name, -1))
         self._names = {setting: tool.name(setting) for setting in by_priority}
@@ -60,14 +60,14 @@ class Draft:
         swift_default = old.tool == "ms-swift" and not self.peek("use_hf")
         self.hub = "modelscope:" if self.peek("use_modelscope") or swift_default else ""
         """Prefix for model and dataset ids. ms-swift uses ModelScope by default."""
-        self.same.update(self.written("use_hf", "use_modelscope"))
+        self.same.update(self.source_names("use_hf", "use_modelscope"))
 
     def choose(self, method: str) -> None:
         """Select the method, and index the source settings and defaults by that method's keys as well."""
         self.method = method
-        self.kind = find(method).config
-        self.rows = {row.key: row for row in keys(self.kind)}
-        jobs = tools()[self.old.tool].jobs
+        self.kind = find_method(method).config
+        self.rows = {row.key: row for row in iter_settings(self.kind)}
+        jobs = load_tools()[self.old.tool].jobs
         tuner = "full" if self.peek("tuner_type") == "full" else ""
         defaults = {**self._defaults, **jobs.get(method, {}), **jobs.get(tuner, {})}
         self._defaults = {}
@@ -77,7 +77,7 @@ class Draft:
             translated = self._translate(name, self.old.settings[setting])
             for key, value in translated.items():
                 self._given.setdefault(key, {})[setting] = value
-            if len(translated) == 1 and self.old.settings[setting] not in OFF:
+            if len(translated) == 1 and self.old.settings[setting] not in DISABLED_VALUES:
                 entry = self._look_up(name)
                 if entry:
                     self._defaults.pop(entry.key, None)  # the source overrides the default with an unsupported value
@@ -89,9 +89,9 @@ class Draft:
         """
         if "." in name and name in self.rows:
             return ForeignSetting(name, same=True)
-        if "." in name and name in NAMES:
-            return translate(name, self.rows)
-        entry = counterpart(self.kind, [name.rpartition(".")[2]])
+        if "." in name and name in FOREIGN_SETTING_NAMES:
+            return translate_setting(name, self.rows)
+        entry = find_equivalent_setting(self.kind, [name.rpartition(".")[2]])
         if "." in name and entry and entry.key:
             return None
         return entry
@@ -101,7 +101,7 @@ class Draft:
         entry = self._look_up(name)
         if not entry:
             return {name: value}
-        return {name: value, **entry.ours(value)}
+        return {name: value, **entry.to_our_settings(value)}
 
     # ------------------------------------------------------------ reading
 
@@ -121,7 +121,7 @@ class Draft:
     def _find(self, names: Sequence[str]) -> tuple[list[str], Any]:
         for name in names:
             for setting, value in self._given.get(name, {}).items():
-                if isinstance(value, Computed):
+                if isinstance(value, RuntimeValue):
                     return [], None
                 if value not in (None, "") and setting not in self.left:
                     return [setting], value
@@ -134,7 +134,7 @@ class Draft:
             return value
         return None
 
-    def texts(self, *names: str) -> list[str]:
+    def strings(self, *names: str) -> list[str]:
         """Read a setting like `__call__`, as a list of strings. It may be one value, comma-separated, or a list."""
         value = self(*names)
         if value is None:
@@ -144,21 +144,21 @@ class Draft:
         elif not isinstance(value, list):
             value = [value]
         for item in value:
-            if isinstance(item, Computed):
+            if isinstance(item, RuntimeValue):
                 self.leave(item.reason, *names)
-        return [str(item).strip(" ,") for item in value if not isinstance(item, Computed)]
+        return [str(item).strip(" ,") for item in value if not isinstance(item, RuntimeValue)]
 
-    def written(self, *names: str) -> list[str]:
+    def source_names(self, *names: str) -> list[str]:
         """Return the names under which these settings appear in the source."""
         return [setting for name in names for setting in self._given.get(name, {})]
 
     def has(self, *names: str) -> bool:
         """Return whether the source explicitly sets one of these to something other than off."""
-        return any(self.old.settings[setting] not in OFF for setting in self.written(*names))
+        return any(self.old.settings[setting] not in DISABLED_VALUES for setting in self.source_names(*names))
 
     # ------------------------------------------------------------ writing
 
-    def fill(self, rules: Mapping[str, Rule]) -> None:
+    def fill(self, rules: Mapping[str, ConversionRule]) -> None:
         """Set each of our keys by its rule, or else by the name table, then classify the unused source settings."""
         for key in dict.fromkeys((*rules, *self.rows)):
             if key not in self.rows or key in self._skipped_keys:
@@ -166,7 +166,7 @@ class Draft:
             if any(_is_within(key, done) for done in self.values):
                 continue
             self._pending_sources = []
-            result = rules[key](self) if key in rules else self.by_name(key)
+            result = rules[key](self) if key in rules else self.convert_by_name(key)
             if isinstance(result, tuple):
                 self.set(key, *result)
             else:
@@ -174,18 +174,18 @@ class Draft:
         for setting in self._names.keys() - self.carried.keys() - self.same - self.left.keys():
             self._classify_unused(setting, self.old.settings[setting])
 
-    def by_name(self, key: str) -> Any:
+    def convert_by_name(self, key: str) -> Any:
         """Return the value and comment for our key from the name table alone, or None if the key is a section."""
         if self.rows[key].section:
             return None
         comment = ""
-        if not self.written(key) and key.startswith(("method.", "rollout.")):
+        if not self.source_names(key) and key.startswith(("method.", "rollout.")):
             comment = t("the default of {tool}", self.old.name)
         return self(key), comment
 
     def claim(self, *names: str) -> None:
         """Record these settings as sources of the next `set`, whatever their values."""
-        self._pending_sources += self.written(*names)
+        self._pending_sources += self.source_names(*names)
 
     def set(self, key: str, value: Any, comment: str = "") -> None:
         """Set one of our keys, if the method has it. Its sources are the settings read since the last call."""
@@ -193,7 +193,7 @@ class Draft:
         sources = self._pending_sources
         self._pending_sources = []
         if value is None or row is None:
-            self.same.update(setting for setting in sources if self.old.settings[setting] in OFF)
+            self.same.update(setting for setting in sources if self.old.settings[setting] in DISABLED_VALUES)
             return
         if isinstance(value, float) and value.is_integer() and "whole number" in row.holds:
             value = int(value)
@@ -203,14 +203,14 @@ class Draft:
             value = bool(value)
         self.values[key] = value
         self.sources[key] = sources
-        if comment or f"{OWN_FILE}:" in str(value):
-            self.comments[key] = comment or t("put your functions into {file}", OWN_FILE)
+        if comment or f"{CUSTOM_CODE_FILE}:" in str(value):
+            self.comments[key] = comment or t("put your functions into {file}", CUSTOM_CODE_FILE)
 
     def leave(self, reason: str, *names: str) -> None:
         """Leave source settings out, with a reason. They then count as unset, and `fill` skips keys of these names."""
         self._skipped_keys.update(names)
-        for setting in self.written(*names):
-            if self.old.settings[setting] in OFF:
+        for setting in self.source_names(*names):
+            if self.old.settings[setting] in DISABLED_VALUES:
                 self.same.add(setting)
             else:
                 self.left.setdefault(setting, reason)
@@ -228,14 +228,18 @@ class Draft:
         if entry:
             key = entry.key
             note = entry.note
-            if entry.ours(value):
+            if entry.to_our_settings(value):
                 existing_key = next((other for other in self.values if _is_within(other, key)), "")
         is_off = value is False or value in ("none", "no") or (value == 0 and entry and not key)
-        if isinstance(value, Computed):
+        if isinstance(value, RuntimeValue):
             self.left[setting] = value.reason
-        elif value in (None, "", [], {}) or (is_off and name.rpartition(".")[2] not in _CHANGES_IF_OFF):
+        elif value in (None, "", [], {}) or (is_off and name.rpartition(".")[2] not in _ON_BY_DEFAULT):
             self.same.add(setting)
-        elif existing_key and entry and as_yaml(self.values[existing_key]) == as_yaml(entry.ours(value)[key]):
+        elif (
+            existing_key
+            and entry
+            and format_yaml_value(self.values[existing_key]) == format_yaml_value(entry.to_our_settings(value)[key])
+        ):
             self.sources[existing_key].append(setting)
         elif existing_key:
             sources = ", ".join(self.sources[existing_key]) or t("elsewhere")
@@ -256,7 +260,7 @@ class Draft:
         return carried
 
 
-Rule: TypeAlias = Callable[[Draft], Any]
+ConversionRule: TypeAlias = Callable[[ConfigDraft], Any]
 """Computes one of our values, or a (value, comment) pair, from the source settings. None if they do not set it."""
 
 

@@ -7,40 +7,40 @@ import tomllib
 from collections.abc import Mapping
 from pathlib import Path
 
-from preftune.convert.draft import Draft
-from preftune.convert.old import Computed
+from preftune.convert.draft import ConfigDraft
+from preftune.convert.old import RuntimeValue
 from preftune.convert.rules import SFT_LOSS
 from preftune.errors import UserError
 from preftune.language import t
 
-_READ = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+_TABLES = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 
 
-def _by_word(table: Mapping[str, str]) -> Mapping[str, str]:
+def _index_by_alias(table: Mapping[str, str]) -> Mapping[str, str]:
     """Invert a table of method -> space-separated aliases."""
     return {alias: method for method, aliases in table.items() for alias in aliases.split()}
 
 
-_JOBS = _by_word(_READ["trainings"])
-_WORDS = ("stage", "rlhf_type", "rl", "advantage_estimator")
-_IN_A_NAME = re.compile(rf"(?<![a-z])({'|'.join(sorted(_JOBS, key=len, reverse=True))})(?![a-z])")
-_SOMETHING_ELSE = re.compile(
+_METHOD_BY_ALIAS = _index_by_alias(_TABLES["trainings"])
+_STAGE_SETTINGS = ("stage", "rlhf_type", "rl", "advantage_estimator")
+_ALIAS_PATTERN = re.compile(rf"(?<![a-z])({'|'.join(sorted(_METHOD_BY_ALIAS, key=len, reverse=True))})(?![a-z])")
+_OTHER_JOB_PATTERN = re.compile(
     r"(?<![a-z])(online|nash|xpo|emb|embedding|reranker|distill|predict|infer|eval|export|merge)(?![a-z])"
 )
 """Words in a file name that indicate a different kind of job: online_dpo is not dpo."""
-_LOSSES = {job: _by_word(losses) for job, losses in _READ["losses"].items()}
-_DISTILLATION = ("gkd", "kd", "distillation.enabled")
+_METHODS_BY_LOSS = {job: _index_by_alias(losses) for job, losses in _TABLES["losses"].items()}
+_DISTILLATION_JOBS = ("gkd", "kd", "distillation.enabled")
 """Jobs that correspond to `distill`, but whose settings are not converted."""
 
 
 def _refusal(tool: str, word: str, what: str) -> UserError:
-    if word in _DISTILLATION:
+    if word in _DISTILLATION_JOBS:
         what = t("{tool}'s `{word}` is `distill` here, but its settings are not translated", tool, word)
         return UserError(what, fix="`preftune config distill` lists ours.")
     return UserError(what, fix="`preftune methods` lists what there is.")
 
 
-def choose_method(d: Draft, chosen: str | None) -> None:
+def choose_method(d: ConfigDraft, chosen: str | None) -> None:
     """Select the draft's method. `chosen` is the name given by the user, if any.
 
     Raises UserError if the method is not supported, or if the settings do not identify it.
@@ -48,7 +48,7 @@ def choose_method(d: Draft, chosen: str | None) -> None:
     _reject_unsupported_job(d)
     reward_stage = _find_reward_stage(d)
     method = _refine_method(d, _find_base_method(d, chosen or reward_stage), chosen)
-    deciding = [*_WORDS, "process_reward_model", "importance_sampling_level", "ipo"]
+    deciding = [*_STAGE_SETTINGS, "process_reward_model", "importance_sampling_level", "ipo"]
     if reward_stage:
         deciding.append("reward_model")
     d.choose(method)
@@ -59,10 +59,10 @@ def choose_method(d: Draft, chosen: str | None) -> None:
     d.set("use", method)
 
 
-def _reject_unsupported_job(draft: Draft) -> None:
+def _reject_unsupported_job(draft: ConfigDraft) -> None:
     """Raise UserError if the source trains nothing, or has a setting that selects an unsupported kind of training."""
     tool = draft.old.name
-    for name, values in _READ["elsewhere"].items():
+    for name, values in _TABLES["elsewhere"].items():
         value = draft.peek(name)
         if value in values:
             word = name if value is True else f"{name}: {value}"
@@ -74,7 +74,7 @@ def _reject_unsupported_job(draft: Draft) -> None:
         raise UserError("this config writes a model and trains nothing", fix="`preftune export` does that.")
 
 
-def _find_reward_stage(draft: Draft) -> str:
+def _find_reward_stage(draft: ConfigDraft) -> str:
     """Return "prm" or "rm" if a flag selects reward model training, otherwise ""."""
     if draft.peek("process_reward_model") is True:
         return "prm"
@@ -83,16 +83,16 @@ def _find_reward_stage(draft: Draft) -> str:
     return ""
 
 
-def _find_base_method(draft: Draft, preferred: str) -> str:
+def _find_base_method(draft: ConfigDraft, preferred: str) -> str:
     """Return the method named by `preferred`, the command, a stage setting or the file name, in that order."""
     old = draft.old
-    stages = [str(value) for value in map(draft.peek, _WORDS) if value is not None]
+    stages = [str(value) for value in map(draft.peek, _STAGE_SETTINGS) if value is not None]
     word = str(preferred or old.job or next(iter(stages), ""))
     if word:
-        if word not in _JOBS:
+        if word not in _METHOD_BY_ALIAS:
             raise _refusal(old.name, word, t("{name}'s training `{word}` has no counterpart", old.name, word))
-        return _JOBS[word]
-    method = _of_file(draft)
+        return _METHOD_BY_ALIAS[word]
+    method = _infer_method_from_file(draft)
     if method is None:
         what = "the settings do not say which kind of training it is"
         if old.file:
@@ -101,12 +101,12 @@ def _find_base_method(draft: Draft, preferred: str) -> str:
     return method
 
 
-def _refine_method(draft: Draft, method: str, chosen: str | None) -> str:
+def _refine_method(draft: ConfigDraft, method: str, chosen: str | None) -> str:
     """Return the variant of `method` that the advantage estimator and the loss settings select."""
     estimator = draft.peek("advantage_estimator")
     if method == "grpo" and not chosen and estimator:  # ms-swift calls all of these GRPO
-        method = _JOBS.get(str(estimator), method)
-    method = _by_loss(draft, method)
+        method = _METHOD_BY_ALIAS.get(str(estimator), method)
+    method = _select_by_loss(draft, method)
     if method == "grpo" and str(draft.peek("importance_sampling_level") or "token").startswith("sequence"):
         return "gspo"
     if method == "dpo" and (draft.peek("label_smoothing", "dpo_label_smoothing") or 0) > 0:
@@ -116,14 +116,14 @@ def _refine_method(draft: Draft, method: str, chosen: str | None) -> str:
     return method
 
 
-def _of_file(draft: Draft) -> str | None:
+def _infer_method_from_file(draft: ConfigDraft) -> str | None:
     """Infer the method from the name of the script or config, or else from what is usual for such settings."""
     old = draft.old
     name = old.file.lower()
-    is_other_job = _SOMETHING_ELSE.search(name)
-    aliases = _IN_A_NAME.findall(name)
+    is_other_job = _OTHER_JOB_PATTERN.search(name)
+    aliases = _ALIAS_PATTERN.findall(name)
     if aliases and not is_other_job:
-        return _JOBS[max(aliases, key=lambda alias: (_JOBS[alias] != "sft", len(alias)))]
+        return _METHOD_BY_ALIAS[max(aliases, key=lambda alias: (_METHOD_BY_ALIAS[alias] != "sft", len(alias)))]
     if old.tool == "axolotl" or (old.tool == "LLaMA-Factory" and not draft.has("peft_config.name", "model_class")):
         return "sft"
     if draft.has("num_generations") and not is_other_job and old.tool == "TRL":
@@ -131,7 +131,7 @@ def _of_file(draft: Draft) -> str | None:
     return None
 
 
-def _by_loss(draft: Draft, method: str) -> str:
+def _select_by_loss(draft: ConfigDraft, method: str) -> str:
     """Return the variant of `method` that the source's loss type selects."""
     old = draft.old
     names = ("loss_type", "dpo_loss_type") if method == "dpo" else ("loss_type",)
@@ -139,14 +139,14 @@ def _by_loss(draft: Draft, method: str) -> str:
     if not isinstance(loss_types, list):
         loss_types = [loss_types]
     losses = [loss for loss in loss_types if isinstance(loss, str)]
-    known = _LOSSES.get(method, {})
+    known = _METHODS_BY_LOSS.get(method, {})
     if method == "kto" and old.tool == "LLaMA-Factory":  # its loss setting applies only to pairwise methods
         return method
-    if any(isinstance(old.settings[setting], Computed) for setting in draft.written(*names)):
+    if any(isinstance(old.settings[setting], RuntimeValue) for setting in draft.source_names(*names)):
         raise UserError(
             t("only a run of the script knows its loss ({names})", names[0]), fix="Write the loss into the old file."
         )
-    if method not in _LOSSES or not losses:
+    if method not in _METHODS_BY_LOSS or not losses:
         return method
     unknown = [loss for loss in losses if loss not in known]
     if unknown:

@@ -13,17 +13,17 @@ from typing import Any
 
 from ruamel.yaml import YAML, YAMLError
 
-from preftune.convert.shell import Command, code_in
+from preftune.convert.shell import ShellCommand, get_unresolved_code
 from preftune.errors import UserError
 from preftune.language import t
 
-OWN_FILE = "rewards.py"
+CUSTOM_CODE_FILE = "rewards.py"
 """File into which the user moves the functions that the source script defines next to its training code."""
-OFF: tuple[object, ...] = (None, False, "", "none", "no", "null", 0, -1, [], {})
+DISABLED_VALUES: tuple[object, ...] = (None, False, "", "none", "no", "null", 0, -1, [], {})
 
 
 @dataclass(frozen=True, slots=True)
-class Computed:
+class RuntimeValue:
     """A value that is only known at run time: code, or an unset shell variable."""
 
     text: str
@@ -35,7 +35,7 @@ class Computed:
 
 
 @dataclass(frozen=True, slots=True)
-class Tool:
+class SourceTool:
     """Another training framework, as described in `tools.toml`."""
 
     names: Mapping[str, str]
@@ -53,12 +53,12 @@ class Tool:
 
 
 @cache
-def tools() -> Mapping[str, Tool]:
+def load_tools() -> Mapping[str, SourceTool]:
     """Load all known tools, by name."""
     tables = tomllib.loads(Path(__file__).with_name("tools.toml").read_text(encoding="utf-8"))
-    loaded: dict[str, Tool] = {}
+    loaded: dict[str, SourceTool] = {}
     for name, table in tables.items():
-        parent = loaded.get(table.get("like", ""), Tool({}, (), {}, {}, frozenset()))
+        parent = loaded.get(table.get("like", ""), SourceTool({}, (), {}, {}, frozenset()))
         names = {}
         for canonical, aliases in table.get("names", {}).items():
             names.update(dict.fromkeys(aliases.split(), canonical))
@@ -66,24 +66,24 @@ def tools() -> Mapping[str, Tool]:
             names.setdefault(alias, canonical)
         sections = (*sorted(table.get("sections", "").split(), key=len, reverse=True), *parent.sections)
         marks = frozenset(table.get("marks", "").split())
-        loaded[name] = Tool(names, sections, table.get("defaults", {}), table.get("jobs", {}), marks)
+        loaded[name] = SourceTool(names, sections, table.get("defaults", {}), table.get("jobs", {}), marks)
     return loaded
 
 
-def whose(settings: Collection[str]) -> str | None:
+def detect_tool(settings: Collection[str]) -> str | None:
     """Identify the tool from the setting names that are unique to it. Returns None if there are none."""
-    counts = {name: len(tool.marks.intersection(settings)) for name, tool in tools().items()}
+    counts = {name: len(tool.marks.intersection(settings)) for name, tool in load_tools().items()}
     best = max(counts, key=lambda name: counts[name])
     return best if counts[best] else None
 
 
-def converted(tool: str) -> bool:
+def is_convertible(tool: str) -> bool:
     """Return whether a tool's configs can be converted. The other tools are only recognised."""
-    return bool(tools()[tool].defaults)
+    return bool(load_tools()[tool].defaults)
 
 
 @dataclass
-class Old:
+class SourceConfig:
     """Another tool's config, with that tool's setting names."""
 
     tool: str
@@ -106,7 +106,7 @@ class Old:
         return self.tool.partition(" ")[0]
 
 
-def plain(text: Any) -> Any:
+def parse_value(text: Any) -> Any:
     """Parse a command-line word: 1e-5 is a number, `true` a boolean, `[a, b]` a list. Non-strings pass through."""
     if not isinstance(text, str) or text == "":
         return text
@@ -126,25 +126,25 @@ def plain(text: Any) -> Any:
 # --- training commands in a script ---
 
 ReadConfig = Callable[[str], dict[str, Any]]
-_PROCESSES = ("num_processes", "nproc_per_node", "num_gpus", "gpus")
-_MACHINES = ("nnodes", "num_nodes")
-_KINDS = "sft|pt|rm|dpo|kto|ppo"
-_TRAININGS = {
+_PROCESS_COUNT_OPTIONS = ("num_processes", "nproc_per_node", "num_gpus", "gpus")
+_NODE_COUNT_OPTIONS = ("nnodes", "num_nodes")
+_LLAMAFACTORY_STAGES = "sft|pt|rm|dpo|kto|ppo"
+_ENTRY_POINTS = {
     r"(?:swift|megatron) (sft|pt|rlhf)|\S*swift/cli/(?:_megatron/)?(sft|pt|rlhf)\.py": "ms-swift",
-    rf"(?:llamafactory-cli|lmf|\S*llamafactory\S*) (train|{_KINDS})": "LLaMA-Factory",
+    rf"(?:llamafactory-cli|lmf|\S*llamafactory\S*) (train|{_LLAMAFACTORY_STAGES})": "LLaMA-Factory",
     r"axolotl (train)|axolotl\.cli\.(train)|\S*axolotl/cli/(train)\.py": "axolotl",
     r"\S*openrlhf[./]cli[./]train_(\w+?)(?:_ray)?(?:\.py)?": "OpenRLHF",
     r"\S*\b(?:verl|recipe)[./]\S*?(sft_trainer|main_(?!gen|eval)\w+?)(?:_ray)?(?:\.py)?": "verl",
     r"trl (?!env|vllm-serve|skills|chat)([a-z_]+)": "TRL",
 }
 """Maps a pattern for one or two words of a command to the tool. The group captures the kind of training."""
-_OF_TRL = re.compile(
+_TRL_SCRIPT_NAMES = re.compile(
     r"sft|dpo|kto|grpo|rloo|reward_modeling|reward|ppo|orpo|cpo|prm|online_dpo|nash_md|gkd|sdpo|xpo|bco|gold"
 )
 """Names of TRL's example scripts."""
 
 
-def training_of(command: Command, read: ReadConfig, folder: Path) -> Old | None:
+def parse_training_command(command: ShellCommand, read: ReadConfig, folder: Path) -> SourceConfig | None:
     """Parse a training command, or return None for any other command. `read` loads a config file that it names."""
     words = command.words
     if "install" in words[:4]:
@@ -152,12 +152,12 @@ def training_of(command: Command, read: ReadConfig, folder: Path) -> Old | None:
     for index, word in enumerate(words):
         next_word = words[index + 1] if index + 1 < len(words) else ""
         two_words = f"{Path(word).name} {next_word}"
-        for pattern, tool in _TRAININGS.items():
+        for pattern, tool in _ENTRY_POINTS.items():
             match = re.fullmatch(pattern, two_words) or re.fullmatch(pattern, word)
             if match:
                 length = 2 if match[0] == two_words else 1
-                old = Old(tool, _extract_job(match, tool))
-                return _read(old, words, index, index + length, command.variables, read)
+                old = SourceConfig(tool, _extract_job(match, tool))
+                return _read_command_settings(old, words, index, index + length, command.variables, read)
         if word.endswith(".py"):
             return _parse_script_command(command, index, read, folder)
     return None
@@ -173,20 +173,22 @@ def _extract_job(match: re.Match[str], tool: str) -> str:
     return job
 
 
-def _parse_script_command(command: Command, index: int, read: ReadConfig, folder: Path) -> Old | None:
+def _parse_script_command(command: ShellCommand, index: int, read: ReadConfig, folder: Path) -> SourceConfig | None:
     """Parse a command whose word at `index` is a Python script, identifying the tool by its settings or imports."""
     words = command.words
     script = words[index]
-    old = _read(Old("", file=Path(script).stem), words, index, index + 1, command.variables, read)
-    uses_trl = _OF_TRL.fullmatch(old.file) or any(_imports_trl(base / script) for base in (Path(), folder))
-    old.tool = whose([*words[:index], *old.settings]) or ""
+    old = _read_command_settings(
+        SourceConfig("", file=Path(script).stem), words, index, index + 1, command.variables, read
+    )
+    uses_trl = _TRL_SCRIPT_NAMES.fullmatch(old.file) or any(_imports_trl(base / script) for base in (Path(), folder))
+    old.tool = detect_tool([*words[:index], *old.settings]) or ""
     if not old.tool and uses_trl:
         old.tool = "TRL"
     if not old.tool:
         return None
-    if old.tool == "TRL" and _OF_TRL.fullmatch(old.file):
+    if old.tool == "TRL" and _TRL_SCRIPT_NAMES.fullmatch(old.file):
         old.job = old.file
-    if not converted(old.tool):
+    if not is_convertible(old.tool):
         raise UserError(t("this is a command of {tool}, which is not converted", old.tool))
     return old
 
@@ -197,17 +199,17 @@ def _imports_trl(script: Path) -> bool:
     return bool(re.search(r"^\s*(from|import) trl\b", script.read_text(errors="replace"), re.MULTILINE))
 
 
-def _read(
-    old: Old,
+def _read_command_settings(
+    old: SourceConfig,
     words: Sequence[str],
     entry_point: int,
     first_argument: int,
     variables: Mapping[str, str],
     read: ReadConfig,
-) -> Old:
+) -> SourceConfig:
     """Fill in `old` from a command's config files and arguments. Arguments override files."""
-    launcher, _ = _arguments(words[:entry_point])
-    settings, positional = _arguments(words[first_argument:])
+    launcher, _ = _parse_arguments(words[:entry_point])
+    settings, positional = _parse_arguments(words[first_argument:])
     old.gpus = _pop_gpu_count(old.tool, settings, launcher, variables)
     for name in ("config", "config_file", "", *positional):
         file = settings.get(name) if name in ("config", "config_file") else name
@@ -234,10 +236,10 @@ def _pop_gpu_count(
     tool: str, settings: dict[str, Any], launcher: Mapping[str, Any], variables: Mapping[str, str]
 ) -> int | None:
     """Return the total number of GPUs, if known, and remove the settings that give it from `settings`."""
-    processes = [_count(settings.pop(name, launcher.get(name))) for name in _PROCESSES]
-    processes.append(_count(variables.get("NPROC_PER_NODE")))
-    nodes = [_count(settings.pop(name, launcher.get(name))) for name in _MACHINES]
-    nodes.append(_count(variables.get("NNODES")))
+    processes = [_parse_count(settings.pop(name, launcher.get(name))) for name in _PROCESS_COUNT_OPTIONS]
+    processes.append(_parse_count(variables.get("NPROC_PER_NODE")))
+    nodes = [_parse_count(settings.pop(name, launcher.get(name))) for name in _NODE_COUNT_OPTIONS]
+    nodes.append(_parse_count(variables.get("NNODES")))
     gpus = next(filter(None, processes), None)
     if gpus is not None and not processes[0]:  # accelerate's num_processes already covers all machines
         gpus *= next(filter(None, nodes), 1)
@@ -247,15 +249,15 @@ def _pop_gpu_count(
     return gpus
 
 
-def _count(value: Any) -> int | None:
+def _parse_count(value: Any) -> int | None:
     """Parse a number of GPUs or nodes, which may also be given as a list of ids: 0,1,2."""
     if isinstance(value, str) and re.fullmatch(r"\d+(,\d+)+", value):
         return len(value.split(","))
-    value = plain(value)
+    value = parse_value(value)
     return value if isinstance(value, int) else None
 
 
-def _arguments(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
+def _parse_arguments(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
     """Split words into settings (`--key value`, `--key=value`, `key=value`) and positional arguments.
 
     An option followed by several values becomes a list.
@@ -268,15 +270,15 @@ def _arguments(words: Sequence[str]) -> tuple[dict[str, Any], list[str]]:
         if word.startswith("--") and len(word) > 2 and not re.search(r"\s", key):
             name = key[2:].replace("-", "_")
             if equals:
-                settings[name] = _value(value)
+                settings[name] = _parse_shell_word(value)
                 open_option = ""
             else:
                 settings[name] = True
                 open_option = name
         elif open_option:
-            settings[open_option] = _append_value(settings[open_option], _value(word))
+            settings[open_option] = _append_value(settings[open_option], _parse_shell_word(word))
         elif equals and re.fullmatch(r"\+{0,2}[\w.]+", key) and not os.path.exists(word):
-            settings[key.lstrip("+")] = _value(value)
+            settings[key.lstrip("+")] = _parse_shell_word(value)
         else:
             positional.append(word)
     return settings, positional
@@ -291,6 +293,6 @@ def _append_value(previous: Any, value: Any) -> Any:
     return [previous, value]
 
 
-def _value(word: str) -> Any:
-    code = code_in(word)
-    return plain(word) if code is None else Computed(code)
+def _parse_shell_word(word: str) -> Any:
+    code = get_unresolved_code(word)
+    return parse_value(word) if code is None else RuntimeValue(code)

@@ -25,8 +25,8 @@ from preftune.text import read_text
 UNKNOWN = "\ue000"
 _BREAK, _QUOTED = "\x1f", "\x1e"
 """Markers for word splitting: a boundary between words, and a quoted word that is kept even if it is empty."""
-_MOST_COMMANDS = 20_000
-_NUMBERS: dict[str, Callable[[int, int], bool]] = {
+_MAX_COMMANDS = 20_000
+_INTEGER_COMPARISONS: dict[str, Callable[[int, int], bool]] = {
     "-eq": int.__eq__,
     "-ne": int.__ne__,
     "-lt": int.__lt__,
@@ -34,7 +34,7 @@ _NUMBERS: dict[str, Callable[[int, int], bool]] = {
     "-gt": int.__gt__,
     "-ge": int.__ge__,
 }
-SUMS: dict[type[ast.operator], Callable[[Any, Any], Any]] = {
+ARITHMETIC_OPERATORS: dict[type[ast.operator], Callable[[Any, Any], Any]] = {
     ast.Add: operator.add,
     ast.Sub: operator.sub,
     ast.Mult: operator.mul,
@@ -45,28 +45,28 @@ SUMS: dict[type[ast.operator], Callable[[Any, Any], Any]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Command:
+class ShellCommand:
     """A simple command after expansion, with the variables that are set when it runs."""
 
     words: list[str]
     variables: dict[str, str]
 
 
-def code_in(word: str) -> str | None:
+def get_unresolved_code(word: str) -> str | None:
     """Return the word as written in the script if its value is only known at run time, otherwise None."""
     if UNKNOWN not in word:
         return None
     return word.replace(UNKNOWN, "").replace("\u00a0", " ")
 
 
-class Script:
+class ShellScript:
     """A shell script, interpreted on construction.
 
     Handlers are looked up by tree-sitter node type: `_<type>` for statements and `_of_<type>` for expansions.
     """
 
     def __init__(self, text: str, folder: Path) -> None:
-        self.commands: list[Command] = []
+        self.commands: list[ShellCommand] = []
         self.files: dict[str, str] = {}
         """Files that the script writes with `cat > NAME <<EOF`."""
         self._folder = folder
@@ -79,13 +79,13 @@ class Script:
 
     def read(self, text: str) -> bool | None:
         """Interpret more shell code in the current state, and return its status."""
-        return self._run(_parser().parse(text.replace("\r", "").encode()).root_node)
+        return self._run(_get_parser().parse(text.replace("\r", "").encode()).root_node)
 
     # --- statements: the status is True for success, False for failure, and None if unknown ---
 
     def _run(self, node: Node) -> bool | None:
         self._depth += 1
-        if self._depth > 300 or len(self.commands) > _MOST_COMMANDS:
+        if self._depth > 300 or len(self.commands) > _MAX_COMMANDS:
             raise UserError(
                 "the script calls itself or repeats too much to be read", fix="Give the command that trains, in quotes."
             )
@@ -107,7 +107,7 @@ class Script:
         return True
 
     def _variable_assignment(self, node: Node) -> bool:
-        name = _text(node.named_children[0])
+        name = _get_text(node.named_children[0])
         value_node = node.child_by_field_name("value")
         previous = self._variables.get(name, [])
         value: str | list[str]
@@ -121,7 +121,7 @@ class Script:
             if isinstance(value, list):
                 value = [*_as_list(previous), *value]
             else:
-                value = f"{_first(previous)}{value}"
+                value = f"{_as_scalar(previous)}{value}"
         self._variables[name] = value
         return True
 
@@ -191,12 +191,12 @@ class Script:
     def _for_statement(self, node: Node) -> bool | None:
         name, *values = [child for child in node.named_children if child.type != "do_group"]
         for value in self._expand_all(values):
-            self._variables[_text(name)] = value
+            self._variables[_get_text(name)] = value
             self._run(node.named_children[-1])
         return True
 
     def _function_definition(self, node: Node) -> bool:
-        self._functions[_text(node.named_children[0])] = node.named_children[-1]
+        self._functions[_get_text(node.named_children[0])] = node.named_children[-1]
         return True
 
     def _redirected_statement(self, node: Node) -> bool | None:
@@ -204,7 +204,7 @@ class Script:
         heredoc = next((self._read_heredoc(child) for child in redirects if child.type == "heredoc_redirect"), None)
         if heredoc is not None and body.type == "command":
             words = self._expand_all(body.named_children)
-            targets = [child for child in _inside(node) if child.type == "file_redirect"]
+            targets = [child for child in _iter_descendants(node) if child.type == "file_redirect"]
             if words[0] == "read":
                 self._variables[words[-1]] = heredoc.strip()
                 return True
@@ -218,8 +218,8 @@ class Script:
     def _read_heredoc(self, node: Node) -> str:
         delimiter = next(_children_of_type(node, "heredoc_start"))
         body = next(_children_of_type(node, "heredoc_body"))
-        if _text(delimiter)[0] in "'\"\\":  # a quoted delimiter disables expansion
-            return _text(body)
+        if _get_text(delimiter)[0] in "'\"\\":  # a quoted delimiter disables expansion
+            return _get_text(body)
         return self._interpolate(body, 0, 0).replace("\\\n", "")
 
     def _command(self, node: Node) -> bool | None:
@@ -227,7 +227,7 @@ class Script:
         words = self._expand_all([child for child in node.named_children if child not in assignments])
         before = dict(self._variables)
         self._run_all(assignments)
-        variables = {name: _first(value) for name, value in self._variables.items()}
+        variables = {name: _as_scalar(value) for name, value in self._variables.items()}
         if words:
             self._variables = before  # assignments before a command apply to that command only
         name, *arguments = words or [""]
@@ -241,11 +241,11 @@ class Script:
             return self.read(code)
         if name in ("true", ":", "false", "", "exit", "return", "cd", "set", "shift"):
             return name != "false"
-        if name in _PRINT:
+        if name in _SIMULATED_COMMANDS:
             if self._printed is not None:
-                self._printed.append(_PRINT[name](arguments))
+                self._printed.append(_SIMULATED_COMMANDS[name](arguments))
             return True
-        self.commands.append(Command(words, variables))
+        self.commands.append(ShellCommand(words, variables))
         # Inside `$(...)` an external command counts as failed, so `$(try-it && echo yes || echo no)` gives "no".
         return None if self._printed is None else False
 
@@ -281,7 +281,7 @@ class Script:
 
     def _evaluate_test(self, node: Node) -> bool | None:
         operands = node.named_children
-        operators = [_text(child) for child in node.children if child.type == "test_operator" or not child.is_named]
+        operators = [_get_text(child) for child in node.children if child.type == "test_operator" or not child.is_named]
         if node.type == "parenthesized_expression":
             return self._evaluate_test(operands[0])
         if node.type == "unary_expression":
@@ -320,8 +320,8 @@ class Script:
         right = self._expand_operand(right_node)
         if left is None or right is None:
             return None
-        if op in _NUMBERS and left.isdigit() and right.isdigit():
-            return _NUMBERS[op](int(left), int(right))
+        if op in _INTEGER_COMPARISONS and left.isdigit() and right.isdigit():
+            return _INTEGER_COMPARISONS[op](int(left), int(right))
         if op in ("=", "=="):
             return fnmatchcase(left, right)
         if op == "!=":
@@ -348,7 +348,7 @@ class Script:
 
     def _expand(self, node: Node, quoted: bool = False) -> str:
         """Expand a node to text that still contains the markers for word splitting."""
-        text = _text(node)
+        text = _get_text(node)
         if node.type == "raw_string":
             return _QUOTED + text[1:-1]
         if node.type == "ansi_c_string":
@@ -375,8 +375,8 @@ class Script:
         source = node.text or b""
         position = skip_start
         parts = []
-        for child in _expansions(node):
-            text = _text(child)
+        for child in _iter_expansions(node):
+            text = _get_text(child)
             parts.append(source[position : child.start_byte - node.start_byte].decode())
             parts.append(text[: len(text) - len(text.lstrip())])  # the parser includes leading space in the expansion
             parts.append(self._expand(child, quoted=True))
@@ -385,14 +385,14 @@ class Script:
         return "".join(parts)
 
     def _of_simple_expansion(self, node: Node) -> str | list[str]:
-        return self._variables.get(_text(node.named_children[0]), _unknown(_text(node)))
+        return self._variables.get(_get_text(node.named_children[0]), _mark_unknown(_get_text(node)))
 
     def _of_expansion(self, node: Node) -> str | list[str]:
         """Expand `${name}`, `${#name}` or `${name<operator><operands>}`."""
         children = node.children
         name_types = ("variable_name", "special_variable_name", "subscript")
         position = next(index for index, child in enumerate(children) if child.type in name_types)
-        name = _text(children[position])
+        name = _get_text(children[position])
         op = next((child.type for child in children[position + 1 :] if not child.is_named), "}")
         operands = [self._expand_text(child) for child in children[position + 1 :] if child.is_named]
         value = self._look_up_variable(name)
@@ -401,17 +401,17 @@ class Script:
         if op.strip(":") in ("-", "=", "+", "?") and op != ":":
             value = self._apply_default(name, value, op, "".join(operands))
         elif value is not None and op != "}":
-            value = _edit_string(_first(value), op, operands)
-        return _unknown(_text(node)) if value is None else value
+            value = _edit_string(_as_scalar(value), op, operands)
+        return _mark_unknown(_get_text(node)) if value is None else value
 
     def _look_up_variable(self, name: str) -> str | list[str] | None:
         """Return the value of a variable, which may have a subscript, or None if it is unset."""
         value = self._variables.get(name, self._variables.get(re.sub(r"\[[@*\d]+\]$", "", name)))
         subscript = re.search(r"\[(\d+)\]$", name)
         if subscript and isinstance(value, list):
-            value = _first(value[int(subscript[1]) :])
+            value = _as_scalar(value[int(subscript[1]) :])
         if value is not None and not name.endswith(("[@]", "[*]")) and name not in "@*":
-            value = _first(value)
+            value = _as_scalar(value)
         return value
 
     def _apply_default(self, name: str, value: str | list[str] | None, op: str, word: str) -> str | list[str] | None:
@@ -435,28 +435,28 @@ class Script:
         del self.commands[command_count:]
         if output and status is not None:
             return "\n".join(output)
-        return _unknown(_text(node))
+        return _mark_unknown(_get_text(node))
 
     def _of_arithmetic_expansion(self, node: Node) -> str:
         expression = self._interpolate(node, 3, 2).replace(_QUOTED, "")
-        number = whole_number(expression, lambda name: _first(self._variables.get(name, "")))
+        number = evaluate_arithmetic(expression, lambda name: _as_scalar(self._variables.get(name, "")))
         if number is None:
-            return _unknown(_text(node))
+            return _mark_unknown(_get_text(node))
         return str(number)
 
 
-def _printed_number(words: Sequence[str]) -> str:
-    number = whole_number(" ".join(words), lambda name: "")
+def _simulate_expr(words: Sequence[str]) -> str:
+    number = evaluate_arithmetic(" ".join(words), lambda name: "")
     if number is None:
-        return _unknown(" ".join(["expr", *words]))
+        return _mark_unknown(" ".join(["expr", *words]))
     return str(number)
 
 
-_PRINT: dict[str, Callable[[Sequence[str]], str]] = {
+_SIMULATED_COMMANDS: dict[str, Callable[[Sequence[str]], str]] = {
     "echo": lambda words: " ".join(word for word in words if word not in ("-n", "-e")),
-    "printf": lambda words: _unknown(" ".join(["printf", *words])),
+    "printf": lambda words: _mark_unknown(" ".join(["printf", *words])),
     "pwd": lambda words: ".",
-    "expr": _printed_number,
+    "expr": _simulate_expr,
     "basename": lambda words: Path(words[0]).name.removesuffix("".join(words[1:])) if words else "",
     "dirname": lambda words: str(Path(words[0]).parent) if words else "",
 }
@@ -464,13 +464,13 @@ _PRINT: dict[str, Callable[[Sequence[str]], str]] = {
 
 
 @cache
-def _parser() -> Parser:
+def _get_parser() -> Parser:
     import tree_sitter_bash
 
     return Parser(Language(tree_sitter_bash.language()))
 
 
-def _unknown(text: str) -> str:
+def _mark_unknown(text: str) -> str:
     """Mark code as a run-time value. Its spaces become non-breaking, so that it stays one word."""
     return UNKNOWN + re.sub(r"\s+", "\u00a0", text.strip())
 
@@ -479,11 +479,11 @@ def _negate(status: bool | None) -> bool | None:
     return None if status is None else not status
 
 
-def _text(node: Node) -> str:
+def _get_text(node: Node) -> str:
     return (node.text or b"").decode()
 
 
-def _first(value: str | list[str]) -> str:
+def _as_scalar(value: str | list[str]) -> str:
     """Return a variable's scalar value, which for an array is its first element."""
     if isinstance(value, str):
         return value
@@ -498,31 +498,31 @@ def _children_of_type(node: Node, node_type: str) -> Iterator[Node]:
     return (child for child in node.named_children if child.type == node_type)
 
 
-def _inside(node: Node) -> Iterator[Node]:
+def _iter_descendants(node: Node) -> Iterator[Node]:
     for child in node.named_children:
         yield child
-        yield from _inside(child)
+        yield from _iter_descendants(child)
 
 
-def _expansions(node: Node) -> Iterator[Node]:
+def _iter_expansions(node: Node) -> Iterator[Node]:
     for child in node.named_children:
         if child.type.endswith(("expansion", "substitution")):
             yield child
         else:
-            yield from _expansions(child)
+            yield from _iter_expansions(child)
 
 
 def _edit_string(value: str, op: str, operands: list[str]) -> str | None:
     """Apply a trimming or replacement operator of `${...}`. Returns None for any other operator."""
     if op in ("#", "##", "%", "%%") and operands:
-        return _trimmed(value, op, operands[0])
+        return _trim_pattern(value, op, operands[0])
     if op in ("/", "//") and operands:
         count = -1 if op == "//" else 1
         return value.replace(operands[0], "".join(operands[1:]), count)
     return None
 
 
-def _trimmed(value: str, op: str, pattern: str) -> str:
+def _trim_pattern(value: str, op: str, pattern: str) -> str:
     """Remove the shortest (`#`, `%`) or longest (`##`, `%%`) prefix or suffix that matches `pattern`."""
     cuts = range(len(value) + 1)
     if op[0] == "#":
@@ -534,13 +534,13 @@ def _trimmed(value: str, op: str, pattern: str) -> str:
     return remainders[-1] if len(op) > 1 else remainders[0]
 
 
-def whole_number(text: str, value_of: Callable[[str], str]) -> int | None:
+def evaluate_arithmetic(text: str, value_of: Callable[[str], str]) -> int | None:
     """Evaluate shell integer arithmetic, reading variables with `value_of`. Returns None if unsupported or unknown."""
 
     def evaluate(node: ast.AST) -> int:
-        if isinstance(node, ast.BinOp) and type(node.op) in SUMS:
+        if isinstance(node, ast.BinOp) and type(node.op) in ARITHMETIC_OPERATORS:
             operation = ast.FloorDiv if isinstance(node.op, ast.Div) else type(node.op)
-            return int(SUMS[operation](evaluate(node.left), evaluate(node.right)))
+            return int(ARITHMETIC_OPERATORS[operation](evaluate(node.left), evaluate(node.right)))
         if isinstance(node, ast.Name):
             return int(value_of(node.id))
         return int(ast.literal_eval(node))

@@ -16,15 +16,15 @@ from numpy.typing import ArrayLike, NDArray
 from preftune.data.records import Example, Response
 
 Floats = NDArray[np.float64]
-Level = Literal["nominal", "ordinal", "interval"]
+MeasurementLevel = Literal["nominal", "ordinal", "interval"]
 """Level of measurement: values are only equal or different, have an order, or have distances."""
 
 
-def raw_agreement(table: ArrayLike) -> float:
+def compute_raw_agreement(table: ArrayLike) -> float:
     """Return the mean share of equal annotation pairs over items with two or more annotations, or NaN if none."""
-    labels = _table(table)
+    labels = _as_annotation_table(table)
     by_item = [row[present].tolist() for row, present in zip(labels, ~np.isnan(labels), strict=True)]
-    shares = [_equal_pairs(values) for values in by_item if len(values) > 1]
+    shares = [_share_of_equal_pairs(values) for values in by_item if len(values) > 1]
     return float(np.mean(shares)) if shares else float("nan")
 
 
@@ -43,12 +43,12 @@ def cohen_kappa(first: ArrayLike, second: ArrayLike) -> float:
     return float(cohens_kappa(observed, return_results=False))
 
 
-def item_coincidences(table: ArrayLike) -> tuple[Floats, Floats]:
+def compute_item_coincidences(table: ArrayLike) -> tuple[Floats, Floats]:
     """Return the [C] sorted values and each item's [items, C, C] contribution to the coincidence matrix.
 
     With m annotations of an item, each ordered pair adds 1 / (m - 1). Bootstrap intervals for alpha resample the items.
     """
-    labels = _table(table)
+    labels = _as_annotation_table(table)
     values = np.unique(labels[~np.isnan(labels)])
     counts = (labels[:, :, None] == values).sum(1).astype(np.float64)  # [items, C]
     pairs = counts[:, :, None] * counts[:, None, :] - np.eye(len(values)) * counts[:, None, :]
@@ -56,7 +56,7 @@ def item_coincidences(table: ArrayLike) -> tuple[Floats, Floats]:
     return values, pairs / np.maximum(per_item - 1, 1)[:, None, None] * (per_item > 1)[:, None, None]
 
 
-def alpha_of(coincidences: Floats, values: Floats, level: Level = "nominal") -> float:
+def alpha_from_coincidences(coincidences: Floats, values: Floats, level: MeasurementLevel = "nominal") -> float:
     """Compute Krippendorff's alpha = 1 - observed / expected disagreement from a [C, C] coincidence matrix.
 
     `values` are the [C] sorted values. Returns NaN if all annotations are equal.
@@ -64,20 +64,20 @@ def alpha_of(coincidences: Floats, values: Floats, level: Level = "nominal") -> 
     """
     totals = coincidences.sum(1)
     count = totals.sum()
-    distance = _distance(values, totals, level)
+    distance = _squared_distances(values, totals, level)
     expected = float((distance * np.outer(totals, totals)).sum())
     if expected > 0:
         return 1 - (count - 1) * float((distance * coincidences).sum()) / expected
     return float("nan")
 
 
-def item_moments(table: ArrayLike) -> Floats:
+def compute_item_moments(table: ArrayLike) -> Floats:
     """Return each item's [items, 4] contribution to interval-level alpha, for any number of distinct values.
 
     The columns are the number of annotations, their sum, their sum of squares and their squared differences. Sum them
     over items for `alpha_from_moments`. Bootstrap intervals resample the items.
     """
-    labels = _table(table)
+    labels = _as_annotation_table(table)
     labels = labels - np.nanmean(labels)  # alpha depends on differences only, and centring avoids cancellation
     present = ~np.isnan(labels)
     count = present.sum(1).astype(np.float64)
@@ -88,7 +88,7 @@ def item_moments(table: ArrayLike) -> Floats:
     return np.stack([count, first, second, differences], 1) * (count > 1)[:, None]
 
 
-def alpha_of_moments(moments: Floats) -> Floats:
+def alpha_from_moments(moments: Floats) -> Floats:
     """Compute interval-level Krippendorff's alpha from [..., 4] summed moments. NaN where all values are equal."""
     count, first, second, differences = np.moveaxis(moments, -1, 0)
     expected = 2 * (count * second - np.square(first))
@@ -97,7 +97,7 @@ def alpha_of_moments(moments: Floats) -> Floats:
     return alpha
 
 
-def _distance(values: Floats, totals: Floats, level: Level) -> Floats:
+def _squared_distances(values: Floats, totals: Floats, level: MeasurementLevel) -> Floats:
     """Return the [C, C] squared differences between values at this level of measurement."""
     if level == "nominal":
         return (values[:, None] != values[None, :]).astype(np.float64)
@@ -107,14 +107,14 @@ def _distance(values: Floats, totals: Floats, level: Level) -> Floats:
     return np.square(middle[:, None] - middle[None, :])
 
 
-def _table(table: ArrayLike) -> Floats:
+def _as_annotation_table(table: ArrayLike) -> Floats:
     labels = np.asarray(table, dtype=np.float64)
     if labels.ndim != 2:
         raise ValueError(f"judgements are a table [items, annotators], not of shape {labels.shape}")
     return labels
 
 
-def _equal_pairs(values: Sequence[float]) -> float:
+def _share_of_equal_pairs(values: Sequence[float]) -> float:
     counts = Counter(values).values()
     return sum(count * (count - 1) for count in counts) / (len(values) * (len(values) - 1))
 
@@ -129,7 +129,7 @@ class AnnotatorRating:
 
 
 @dataclass(frozen=True, slots=True)
-class Scale:
+class AnnotatorScale:
     """An annotator's scale: the score s means (s - offset) / spread, or 0 if the spread is 0."""
 
     offset: float
@@ -143,8 +143,8 @@ class Scale:
 class Calibration:
     """The scales of the known annotators; `other` is used for all others."""
 
-    known: Mapping[str, Scale]
-    other: Scale = field(default_factory=lambda: Scale(0.0, 1.0))
+    known: Mapping[str, AnnotatorScale]
+    other: AnnotatorScale = field(default_factory=lambda: AnnotatorScale(0.0, 1.0))
 
     def __call__(self, value: float, annotator: str | None) -> float:
         """Map an annotator's score to the common scale."""
@@ -153,7 +153,7 @@ class Calibration:
         return self.known.get(annotator, self.other)(value)
 
 
-def zscore(ratings: Iterable[AnnotatorRating], shrinkage: float = 5.0) -> Calibration:
+def fit_zscore_calibration(ratings: Iterable[AnnotatorRating], shrinkage: float = 5.0) -> Calibration:
     """Fit a z-score calibration, z = (s - mu_a) / sigma_a for each annotator a.
 
     The mean of an annotator with n ratings is shrunk towards the global mean: mu_a = (n m_a + k mu) / (n + k), with
@@ -167,27 +167,27 @@ def zscore(ratings: Iterable[AnnotatorRating], shrinkage: float = 5.0) -> Calibr
         all_values.append(rating.value)
         if rating.annotator is not None:
             by_annotator[rating.annotator].append(rating.value)
-    mean, variance = _moments(all_values)
+    mean, variance = _mean_and_variance(all_values)
     known = {}
     for name, values in by_annotator.items():
-        annotator_mean, annotator_variance = _moments(values)
+        annotator_mean, annotator_variance = _mean_and_variance(values)
         share = len(values) / (len(values) + shrinkage)
         offset = share * annotator_mean + (1 - share) * mean
         spread = (share * annotator_variance + (1 - share) * variance) ** 0.5
-        known[name] = Scale(offset, spread)
-    return Calibration(known, Scale(mean, variance**0.5))
+        known[name] = AnnotatorScale(offset, spread)
+    return Calibration(known, AnnotatorScale(mean, variance**0.5))
 
 
-def additive(ratings: Iterable[AnnotatorRating]) -> Calibration:
+def fit_additive_calibration(ratings: Iterable[AnnotatorRating]) -> Calibration:
     """Fit the calibration s - b_a by least squares on s_ai = q_i + b_a + e (item quality q_i, annotator leniency b_a).
 
     Leniency is identifiable only between annotators who are connected by shared items. It sums to 0 within each
     connected group, and is 0 for annotators without shared items and for unknown ones.
     """
-    return Calibration({name: Scale(value, 1.0) for name, value in leniency(list(ratings)).items()})
+    return Calibration({name: AnnotatorScale(value, 1.0) for name, value in estimate_leniency(list(ratings)).items()})
 
 
-def leniency(ratings: Sequence[AnnotatorRating], ridge: float = 0.0) -> dict[str, float]:
+def estimate_leniency(ratings: Sequence[AnnotatorRating], ridge: float = 0.0) -> dict[str, float]:
     """Return {annotator: b_a}, the amount by which their scores exceed the quality of the items.
 
     `ridge` adds the penalty ridge * sum b_a^2, because a difference on few shared items may be chance. Its best value
@@ -220,7 +220,7 @@ def leniency(ratings: Sequence[AnnotatorRating], ridge: float = 0.0) -> dict[str
     return {name: float(fitted[index] - group_means[group[index]]) for name, index in annotators.items()}
 
 
-def shared_items(ratings: Iterable[AnnotatorRating]) -> int:
+def count_shared_items(ratings: Iterable[AnnotatorRating]) -> int:
     """Count the items that two or more annotators scored."""
     raters: dict[Hashable, set[str]] = defaultdict(set)
     for rating in ratings:
@@ -229,31 +229,35 @@ def shared_items(ratings: Iterable[AnnotatorRating]) -> int:
     return sum(len(names) > 1 for names in raters.values())
 
 
-def ratings_of(examples: Iterable[Example]) -> dict[str | None, list[AnnotatorRating]]:
+def collect_ratings(examples: Iterable[Example]) -> dict[str | None, list[AnnotatorRating]]:
     """Return {attribute: ratings}, with the key None for plain scores. An item is a prompt with one response."""
     ratings: dict[str | None, list[AnnotatorRating]] = defaultdict(list)
     for example in examples:
         for response in example.responses:
-            for attribute, value in _scores(response).items():
+            for attribute, value in _scores_by_attribute(response).items():
                 ratings[attribute].append(AnnotatorRating(example.annotator, (example.prompt, response.text), value))
     return dict(ratings)
 
 
-def calibrator(
+def fit_score_calibrator(
     examples: Iterable[Example], fit: Callable[[Sequence[AnnotatorRating]], Calibration]
 ) -> Callable[[Example], Example]:
     """Fit a calibration per attribute, and return a function that maps a record's scores to the common scale."""
-    calibrations = {attribute: fit(ratings) for attribute, ratings in ratings_of(examples).items()}
+    calibrations = {attribute: fit(ratings) for attribute, ratings in collect_ratings(examples).items()}
 
     def calibrated(example: Example) -> Example:
-        responses = tuple(_calibrated(response, example.annotator, calibrations) for response in example.responses)
+        responses = tuple(
+            _calibrate_response(response, example.annotator, calibrations) for response in example.responses
+        )
         return replace(example, responses=responses)
 
     return calibrated
 
 
-def _calibrated(response: Response, annotator: str | None, calibrations: Mapping[str | None, Calibration]) -> Response:
-    scores = _scores(response)
+def _calibrate_response(
+    response: Response, annotator: str | None, calibrations: Mapping[str | None, Calibration]
+) -> Response:
+    scores = _scores_by_attribute(response)
     if not scores:
         return response
     for name, value in scores.items():
@@ -264,13 +268,13 @@ def _calibrated(response: Response, annotator: str | None, calibrations: Mapping
     return replace(response, score=scores[None])
 
 
-def _scores(response: Response) -> dict[str | None, float]:
+def _scores_by_attribute(response: Response) -> dict[str | None, float]:
     if isinstance(response.score, Mapping):
         return {name: float(value) for name, value in response.score.items()}
     return {} if response.score is None else {None: float(response.score)}
 
 
-def _moments(values: Sequence[float]) -> tuple[float, float]:
+def _mean_and_variance(values: Sequence[float]) -> tuple[float, float]:
     """Return the mean and population variance. For equal values the variance is exactly 0, without rounding error."""
     if not len(values):
         return 0.0, 0.0

@@ -9,20 +9,20 @@ from itertools import compress
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from preftune.config.choices import OnError
-from preftune.data.reasons import in_words
+from preftune.data.reasons import describe_reason
 from preftune.data.records import Example
 from preftune.language import listed, t
 
 if TYPE_CHECKING:
     from preftune.data.packing.tokenized_record import TokenizedRecord
 
-_COLUMNS_NAMED = 8
-_PLACES_NAMED = 3
-_FEW = 0.01
+_MAX_COLUMNS_LISTED = 8
+_MAX_LOCATIONS_LISTED = 3
+_MAX_AUTO_DROP_SHARE = 0.01
 
 
 @dataclass(frozen=True, slots=True)
-class Dropped:
+class DroppedRow:
     """A row that cannot be used: its file:line, the reason (a key of REASONS) and details."""
 
     where: str
@@ -36,7 +36,7 @@ class Dropped:
 
 
 @dataclass(frozen=True, slots=True)
-class Account:
+class ColumnUsage:
     """Column usage of a file. `used` is {column: field}; `questions` hint at unused columns that seem to matter."""
 
     used: Mapping[str, str] = field(default_factory=dict)
@@ -45,9 +45,9 @@ class Account:
 
     def __str__(self) -> str:
         renamed = [column if column == name else f"{name} <- {column}" for column, name in self.used.items()]
-        text = t("Columns: {names}", _some(renamed))
+        text = t("Columns: {names}", _format_column_names(renamed))
         if self.unused:
-            text += t("; not used: {names}", _some(self.unused))
+            text += t("; not used: {names}", _format_column_names(self.unused))
         return text
 
     def lines(self) -> list[str]:
@@ -56,24 +56,24 @@ class Account:
             return [str(self), *self.questions]
         return list(self.questions)
 
-    def reading(self, reads: Callable[[str], bool]) -> Account:
+    def reading(self, reads: Callable[[str], bool]) -> ColumnUsage:
         """Return the column usage of a run that also reads, unchanged, the columns for which `reads` is true."""
         also_used = {name: name for name in self.unused if reads(name)}
         unused = tuple(name for name in self.unused if name not in also_used)
         questions = tuple(hint for hint in self.questions if getattr(hint, "column", None) not in also_used)
-        return Account({**self.used, **also_used}, unused, questions)
+        return ColumnUsage({**self.used, **also_used}, unused, questions)
 
-    def __add__(self, other: Account) -> Account:
+    def __add__(self, other: ColumnUsage) -> ColumnUsage:
         """Merge the column usage of two files."""
         used = {**self.used, **other.used}
         unused = tuple(name for name in dict.fromkeys((*self.unused, *other.unused)) if name not in used)
-        return Account(used, unused, tuple(dict.fromkeys((*self.questions, *other.questions))))
+        return ColumnUsage(used, unused, tuple(dict.fromkeys((*self.questions, *other.questions))))
 
 
-def _some(names: Sequence[str]) -> str:
-    text = ", ".join(names[:_COLUMNS_NAMED])
-    if len(names) > _COLUMNS_NAMED:
-        text += t(" and {n:,} more", len(names) - _COLUMNS_NAMED)
+def _format_column_names(names: Sequence[str]) -> str:
+    text = ", ".join(names[:_MAX_COLUMNS_LISTED])
+    if len(names) > _MAX_COLUMNS_LISTED:
+        text += t(" and {n:,} more", len(names) - _MAX_COLUMNS_LISTED)
     return text
 
 
@@ -90,10 +90,10 @@ class Dataset:
 
     examples: tuple[Example, ...]
     format: str
-    dropped: tuple[Dropped, ...] = ()
+    dropped: tuple[DroppedRow, ...] = ()
     hashes: dict[str, str] = field(default_factory=dict)
     """SHA-256 of the data by path; each covers the bytes of all its files in order."""
-    account: Account = field(default_factory=Account)
+    account: ColumnUsage = field(default_factory=ColumnUsage)
     """Which columns were used, and for what."""
     tokenized: list[TokenizedRecord] = field(default_factory=list)
     """One per example, or several if every turn of a conversation is trained on."""
@@ -116,7 +116,7 @@ class Dataset:
         """Drop the records whose entry in `reasons` is not None. Requires one tokenized record per example."""
         kept = [reason is None for reason in reasons]
         dropped = [
-            Dropped(example.where, reason)
+            DroppedRow(example.where, reason)
             for example, reason in zip(self.examples, reasons, strict=True)
             if reason is not None
         ]
@@ -136,8 +136,8 @@ class Dataset:
         """Return one line per drop reason: the count, its meaning, the fix and the first locations."""
         lines = []
         for reason, count in self.dropped_by_reason().items():
-            places = ", ".join(self.places(reason)[:_PLACES_NAMED])
-            lines.append(t("{n:,} dropped, {reason} ({places})", count, in_words(reason), places))
+            places = ", ".join(self.places(reason)[:_MAX_LOCATIONS_LISTED])
+            lines.append(t("{n:,} dropped, {reason} ({places})", count, describe_reason(reason), places))
         return lines
 
     def sentence(self) -> str:
@@ -154,7 +154,7 @@ class Dataset:
         return listed(clauses, "; ")
 
 
-def joined(datasets: Sequence[Dataset]) -> Dataset:
+def concatenate_datasets(datasets: Sequence[Dataset]) -> Dataset:
     """Concatenate untokenized datasets."""
     return Dataset(
         examples=tuple(example for dataset in datasets for example in dataset.examples),
@@ -162,15 +162,15 @@ def joined(datasets: Sequence[Dataset]) -> Dataset:
         dropped=tuple(row for dataset in datasets for row in dataset.dropped),
         hashes={path: digest for dataset in datasets for path, digest in dataset.hashes.items()},
         read_as={name: read_as for dataset in datasets for name, read_as in dataset.read_as.items()},
-        account=sum((dataset.account for dataset in datasets), Account()),
+        account=sum((dataset.account for dataset in datasets), ColumnUsage()),
     )
 
 
-SKIP = t("add --on-error skip to leave these out")
+SKIP_HINT = t("add --on-error skip to leave these out")
 """The hint for continuing without the unusable rows."""
 
 
-def may_drop(count: int, total: int, on_error: OnError) -> bool:
+def may_drop_rows(count: int, total: int, on_error: OnError) -> bool:
     """Return whether `on_error` allows dropping `count` of `total` rows. At least one row must remain."""
-    allowed = {"auto": _FEW * total, "stop": 0, "skip": total}
+    allowed = {"auto": _MAX_AUTO_DROP_SHARE * total, "stop": 0, "skip": total}
     return count < total and count <= allowed[on_error]

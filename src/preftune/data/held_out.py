@@ -17,36 +17,36 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from preftune.config.earlier import complete
+from preftune.config.earlier import fill_legacy_defaults
 from preftune.config.run import DataConfig, RunConfig
-from preftune.data.dataset import Dataset, ReadAs, joined
+from preftune.data.dataset import Dataset, ReadAs, concatenate_datasets
 from preftune.data.formats import reader
-from preftune.data.formats.files import left_out
+from preftune.data.formats.files import list_unread_files
 from preftune.data.formats.identity import prompt_key, split_by_prompt
 from preftune.data.formats.legacy import LEGACY_REVISION, REVISION
-from preftune.data.lineage import from_ranges
+from preftune.data.lineage import parse_id_ranges
 from preftune.data.near_duplicates import find_near_duplicates
 from preftune.data.prompt_groups import find_questions, first_question
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import listed, t
 from preftune.runs.begun import ResumeState
-from preftune.runs.card import is_ours
+from preftune.runs.card import is_trained_by_preftune
 from preftune.runs.directory import FINAL
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import RunManifest, SplitRule, read_manifest
 
 HELD_OUT = "held-out"
 """The value that selects a run's held-out prompts where a file of prompts is expected."""
-FIFTH = 0.2
+DEFAULT_HELD_OUT_SHARE = 0.2
 """The share that the web app holds out."""
-TRAINED_ON = "trained_on.json"
+TRAINED_ON_FILE = "trained_on.json"
 """File in the folders of a run and its model, with short hashes of the prompts that the model was trained on."""
 DEFAULT_RULE: SplitRule = "first_turn"
-_DIGITS = 12
+_KEY_DIGITS = 12
 
 
-def is_held_out(key: str, share: float = FIFTH) -> bool:
+def is_held_out(key: str, share: float = DEFAULT_HELD_OUT_SHARE) -> bool:
     """Return whether the prompt with this key from `split_keys` is held out when `share` of all prompts is.
 
     A larger share holds out a superset. A fifth holds out the keys divisible by 5, as the app has always done.
@@ -64,7 +64,7 @@ def split_keys(examples: Sequence[Example], rule: SplitRule = DEFAULT_RULE) -> l
     return [prompt_key(example) for example in examples]
 
 
-def split(
+def split_examples(
     examples: Iterable[Example], share: float, rule: SplitRule = DEFAULT_RULE
 ) -> tuple[list[Example], list[Example]]:
     """Split into (training, held-out) records. About `share` of the prompts is held out, with at least one per side."""
@@ -119,7 +119,7 @@ def choose_split_rule(config: RunConfig, resume: ResumeState | None = None) -> S
         return DEFAULT_RULE
     if sibling := _find_sweep_sibling(config):
         return config.seed if sibling.rules == 1 else recorded_split_rule(sibling)
-    start = trained_on(Path(config.model))
+    start = read_trained_on(Path(config.model))
     if start is None or start.rule is None:
         return DEFAULT_RULE
     return start.rule
@@ -196,12 +196,12 @@ def read_splits(
         facts=config.facts,
         revision=_find_reader_revision(manifest),
     )
-    sets = read_sets(config.data, read_as=_as_before(manifest, config, "data"))
+    sets = read_sets(config.data, read_as=_recorded_read_as(manifest, config, "data"))
     held_out = None
     notices: list[str] = []
     if config.eval_data is not None:
-        held_out_sets = read_sets(config.eval_data, read_as=_as_before(manifest, config, "eval_data"))
-        held_out, notices = _mixed(held_out_sets, config.eval_data, "Held-out records")
+        held_out_sets = read_sets(config.eval_data, read_as=_recorded_read_as(manifest, config, "eval_data"))
+        held_out, notices = _mix_datasets(held_out_sets, config.eval_data, "Held-out records")
     elif config.eval_fraction:
         rule = choose_split_rule(config, resume)
         sets, held_out = _hold_out(sets, config.eval_fraction, rule)
@@ -211,7 +211,7 @@ def read_splits(
                 "as in the earlier release that trained the starting model or began the sweep."
             )
             notices.append(t(text))
-    train, train_notices = _mixed(sets, config.data, "Records")
+    train, train_notices = _mix_datasets(sets, config.data, "Records")
     account = train.account.reading(reads)
     train_notices = [*account.lines(), *train_notices]
     if held_out:
@@ -222,14 +222,14 @@ def read_splits(
     if held_out and config.eval_limit and len(held_out.examples) > config.eval_limit:
         text = "Evaluations use {n:,} of {all:,} held-out records; eval_limit=null uses all."
         notices.append(t(text, config.eval_limit, len(held_out.examples)))
-        held_out = replace(held_out, examples=_spread(held_out.examples, config.eval_limit))
+        held_out = replace(held_out, examples=_subsample_evenly(held_out.examples, config.eval_limit))
     return Splits(train, held_out, train_notices + notices)
 
 
 def _hold_out(sets: Sequence[Dataset], share: float, rule: SplitRule) -> tuple[list[Dataset], Dataset]:
     """Split all datasets jointly. Return each without its held-out records, and those records as one dataset."""
-    _, examples = split([example for dataset in sets for example in dataset.examples], share, rule)
-    held_out = Dataset(tuple(examples), joined(sets).format)
+    _, examples = split_examples([example for dataset in sets for example in dataset.examples], share, rule)
+    held_out = Dataset(tuple(examples), concatenate_datasets(sets).format)
     held_out_ids = {id(example) for example in examples}
     remaining = []
     for dataset in sets:
@@ -242,7 +242,7 @@ def _describe_excluded_files(paths: Sequence[str]) -> list[str]:
     """Return a notice for each path with files that are not trained on because their names mark another split."""
     notices = []
     for path in paths:
-        files = left_out(path)
+        files = list_unread_files(path)
         if not files:
             continue
         names = ", ".join(files[:3])
@@ -267,7 +267,7 @@ def describe_leaks(splits: Splits, model: str) -> list[str]:
         lines.append(t(text, repeated, len(held_out)))
     others = [example for key, example in held_out.items() if key not in train_keys]
     lines += describe_near_duplicates(splits.train.examples, others)
-    start = trained_on(Path(model)) or TrainedOn()
+    start = read_trained_on(Path(model)) or TrainingPrompts()
     if seen := sum(example in start for example in held_out.values()):
         lines.append(t("The starting model was trained on {n:,} of {all:,} held-out prompts.", seen, len(held_out)))
     return lines
@@ -304,7 +304,7 @@ def _find_reader_revision(run: RunManifest | None) -> int:
     return LEGACY_REVISION if predates_revisions else REVISION
 
 
-def _as_before(
+def _recorded_read_as(
     run: RunManifest | None, config: RunConfig, section: Literal["data", "eval_data"]
 ) -> Mapping[str, ReadAs]:
     """Return how a resumed run originally read a data section's files; empty if its columns or format changed."""
@@ -317,9 +317,9 @@ def _as_before(
     return {}
 
 
-def read(config: DataConfig, **how: bool) -> Dataset:
+def read_data_section(config: DataConfig, **how: bool) -> Dataset:
     """Read the records of a data section. `how` takes the flags of `read_splits`."""
-    return _mixed(_read_sets(config, **how), config, "")[0]
+    return _mix_datasets(_read_sets(config, **how), config, "")[0]
 
 
 def _read_sets(config: DataConfig, **how: Any) -> list[Dataset]:
@@ -334,24 +334,25 @@ def _read_sets(config: DataConfig, **how: Any) -> list[Dataset]:
     return [reader.read(group, **options, **how) for group in paths]
 
 
-def _mixed(sets: Sequence[Dataset], config: DataConfig, name: str) -> tuple[Dataset, list[str]]:
+def _mix_datasets(sets: Sequence[Dataset], config: DataConfig, name: str) -> tuple[Dataset, list[str]]:
     """Mix the datasets in the proportions of their weights. Return the mixture, and a notice with the counts."""
     if config.weights is None:
         return sets[0], []
     sizes = [len(dataset.examples) for dataset in sets]
-    counts = shares(sizes, config.weights, config.limit)
+    counts = compute_mixture_counts(sizes, config.weights, config.limit)
     parts = [t("{n:,} of {all:,} from {path}", *values) for values in zip(counts, sizes, config.path, strict=True)]
     numbers = t("{name} by data.weights: {parts}.", t(name), listed(parts))
     if not all(counts):
         what = t("a data set has too few records for its weight. {numbers}", numbers)
         raise UserError(what, where="data.weights", fix="Change the weights, or leave this data set out.")
     parts_used = [
-        replace(dataset, examples=_spread(dataset.examples, count)) for dataset, count in zip(sets, counts, strict=True)
+        replace(dataset, examples=_subsample_evenly(dataset.examples, count))
+        for dataset, count in zip(sets, counts, strict=True)
     ]
-    return joined(parts_used), [numbers]
+    return concatenate_datasets(parts_used), [numbers]
 
 
-def shares(sizes: Sequence[int], weights: Sequence[float], limit: int | None = None) -> list[int]:
+def compute_mixture_counts(sizes: Sequence[int], weights: Sequence[float], limit: int | None = None) -> list[int]:
     """Return how many records of each dataset to use: the most that fit the weights without repeats, up to `limit`."""
     total = min(size * sum(weights) / weight for size, weight in zip(sizes, weights, strict=True))
     if limit is not None:
@@ -359,7 +360,7 @@ def shares(sizes: Sequence[int], weights: Sequence[float], limit: int | None = N
     return [int(total * weight / sum(weights) + 1e-6) for weight in weights]
 
 
-def _spread(examples: Sequence[Example], count: int) -> tuple[Example, ...]:
+def _subsample_evenly(examples: Sequence[Example], count: int) -> tuple[Example, ...]:
     """Return `count` evenly spaced records, because files are often sorted."""
     return tuple(examples[n * len(examples) // count] for n in range(count))
 
@@ -367,7 +368,7 @@ def _spread(examples: Sequence[Example], count: int) -> tuple[Example, ...]:
 # --- what a model was trained on ---
 
 
-def divided_by(run: RunManifest) -> str:
+def fingerprint_split(run: RunManifest) -> str:
     """Return a fingerprint of what determines a run's held-out records: its settings and its files' content."""
     if run.config.get("eval_data"):
         section = "eval_data"
@@ -383,7 +384,7 @@ def divided_by(run: RunManifest) -> str:
 
 
 @dataclass(frozen=True)
-class TrainedOn:
+class TrainingPrompts:
     """The prompts that a model was trained on, in all runs that led to it."""
 
     keys: frozenset[str] = frozenset()
@@ -395,24 +396,24 @@ class TrainedOn:
     """Keys of the normalised first user turns. Releases until c55b97f5 did not record them."""
 
     @classmethod
-    def of(cls, examples: Iterable[Example], start: str = "", rule: SplitRule = DEFAULT_RULE) -> TrainedOn:
+    def of(cls, examples: Iterable[Example], start: str = "", rule: SplitRule = DEFAULT_RULE) -> TrainingPrompts:
         """Combine the prompts of these records with those that the starting model `start` was trained on."""
         examples = list(examples)
         before = cls()
         if start:
-            before = trained_on(Path(start)) or before
-        keys = {prompt_key(example)[:_DIGITS] for example in examples}
+            before = read_trained_on(Path(start)) or before
+        keys = {prompt_key(example)[:_KEY_DIGITS] for example in examples}
         questions = {
-            question.key[:_DIGITS] for question in find_questions(examples) if not question.after_common_opening
+            question.key[:_KEY_DIGITS] for question in find_questions(examples) if not question.after_common_opening
         }
         return cls(before.keys | keys, before.known, rule, before.questions | questions)
 
     def has_variant_of(self, example: Example) -> bool:
         """Return whether the model was trained on the record's first question, but not on its exact prompt."""
-        return example not in self and first_question(example).key[:_DIGITS] in self.questions
+        return example not in self and first_question(example).key[:_KEY_DIGITS] in self.questions
 
     def __contains__(self, example: Example) -> bool:
-        return prompt_key(example)[:_DIGITS] in self.keys
+        return prompt_key(example)[:_KEY_DIGITS] in self.keys
 
     def write(self, folder: Path) -> None:
         """Write the prompts' hashes to `folder`, where `read_trained_on` finds them."""
@@ -423,10 +424,10 @@ class TrainedOn:
             "split": self.rule,
             "questions": _encode_keys(self.questions),
         }
-        replace_file(folder / TRAINED_ON, json.dumps(content).encode())
+        write_atomically(folder / TRAINED_ON_FILE, json.dumps(content).encode())
 
     @classmethod
-    def read(cls, file: Path) -> TrainedOn:
+    def read(cls, file: Path) -> TrainingPrompts:
         """Read a file that `write` produced, in this or an earlier release."""
         content = json.loads(file.read_text())
         questions = _decode_keys(content.get("questions", ""))
@@ -439,17 +440,17 @@ def _encode_keys(keys: Iterable[str]) -> str:
 
 def _decode_keys(encoded: str) -> frozenset[str]:
     digits = base64.b64decode(encoded).hex()
-    return frozenset(digits[start : start + _DIGITS] for start in range(0, len(digits), _DIGITS))
+    return frozenset(digits[start : start + _KEY_DIGITS] for start in range(0, len(digits), _KEY_DIGITS))
 
 
-def pass_on(model: Path, folder: Path) -> None:
+def copy_trained_on(model: Path, folder: Path) -> None:
     """Copy the record of a model's training prompts to another `folder` that holds the model."""
-    trained = trained_on(model)
+    trained = read_trained_on(model)
     if trained is not None:
         trained.write(folder)
 
 
-def trained_on(model: Path) -> TrainedOn | None:
+def read_trained_on(model: Path) -> TrainingPrompts | None:
     """Return the prompts that the model in this folder or file was trained on, or None if Preftune did not train it."""
     place = model.expanduser().absolute()
     if not place.is_dir() and place.suffix != ".gguf":  # a remote model, or a file of answers
@@ -460,56 +461,56 @@ def trained_on(model: Path) -> TrainedOn | None:
             run = read_manifest(folder)
         if run and Path(run.config.get("model", "none")).expanduser().absolute() == place:
             continue  # this is the run's starting model, not its result
-        file = folder / TRAINED_ON
+        file = folder / TRAINED_ON_FILE
         if file.is_file():
-            return TrainedOn.read(file)
+            return TrainingPrompts.read(file)
         if run:
-            return _of_earlier(run)
-    return TrainedOn(known=False) if is_ours(place) else None
+            return _reconstruct_trained_on(run)
+    return TrainingPrompts(known=False) if is_trained_by_preftune(place) else None
 
 
-def _of_earlier(run: RunManifest) -> TrainedOn:
+def _reconstruct_trained_on(run: RunManifest) -> TrainingPrompts:
     """Reconstruct the training prompts of a run of a release until 82972ff. They are unknown if its data changed."""
     rule = recorded_split_rule(run)
     try:
-        datasets = _whole(run, "data")
+        datasets = _read_full_section(run, "data")
     except (UserError, ValueError):  # also for other kinds of data, such as that of image models
-        return TrainedOn(known=False, rule=rule)
+        return TrainingPrompts(known=False, rule=rule)
     for dataset in datasets:
         for name, sha in dataset.hashes.items():
             if run.data.get(name, sha) != sha and "feedback:" not in name:
-                return TrainedOn(known=False, rule=rule)
+                return TrainingPrompts(known=False, rule=rule)
     examples = [example for dataset in datasets for example in dataset.examples]
     if run.judgements:  # these identify what it was trained on, even if the project has more annotations now
-        examples = [example for example in examples if _learned(example, run)]
+        examples = [example for example in examples if _was_trained_on(example, run)]
     elif not run.config.get("eval_data") and run.config.get("eval_fraction"):
-        examples, _ = split(examples, run.config["eval_fraction"], rule)
-    return TrainedOn.of(examples, run.config["model"], rule)
+        examples, _ = split_examples(examples, run.config["eval_fraction"], rule)
+    return TrainingPrompts.of(examples, run.config["model"], rule)
 
 
-def _learned(example: Example, run: RunManifest) -> bool:
+def _was_trained_on(example: Example, run: RunManifest) -> bool:
     """Return whether the run trained on this record, or may have because it is not from a feedback project."""
     known = run.judgements.get(str(example.meta.get("project")))
-    return "project" not in example.meta or bool(from_ranges(known or "") & set(example.meta.get("judgements", ())))
+    return "project" not in example.meta or bool(parse_id_ranges(known or "") & set(example.meta.get("judgements", ())))
 
 
-def _whole(run: RunManifest, section: str) -> list[Dataset]:
+def _read_full_section(run: RunManifest, section: str) -> list[Dataset]:
     """Read all records of a run's data section, including those that its weights exclude."""
-    config = DataConfig.model_validate(complete(DataConfig, run.config[section]))
+    config = DataConfig.model_validate(fill_legacy_defaults(DataConfig, run.config[section]))
     return _read_sets(
         config, prompts="rollout" in run.config, images=True, read_as=run.read_as, revision=_find_reader_revision(run)
     )
 
 
 @dataclass(frozen=True)
-class Unseen:
+class UnseenRecords:
     """A run's starting and final model, and its records split by whether it was trained on them."""
 
     before: str
     after: str
     held_out: tuple[Example, ...]
     learned: tuple[Example, ...]
-    trained: TrainedOn
+    trained: TrainingPrompts
 
     def questions(self, examples: Sequence[Example] | None = None) -> list[Example]:
         """Return the `examples` (by default the held-out ones) that the model was not trained on, each prompt once."""
@@ -517,13 +518,13 @@ class Unseen:
         return list({prompt_key(example): example for example in candidates if example not in self.trained}.values())
 
 
-def unseen(folder: Path) -> Unseen:
+def find_unseen_records(folder: Path) -> UnseenRecords:
     """Find the records that the run in this folder did not train on, including later rows with new prompts.
 
     Raises UserError if the run has no final model, or if its training prompts are unknown.
     """
     run = read_manifest(folder)
-    trained = trained_on(folder)
+    trained = read_trained_on(folder)
     if run is None or trained is None or not (folder / FINAL).is_dir():
         raise UserError(
             "there is no finished run here", where=str(folder), fix="Give the folder of a run that is finished."
@@ -534,7 +535,7 @@ def unseen(folder: Path) -> Unseen:
     sections = ("data", "eval_data") if run.config.get("eval_data") else ("data",)
     examples: list[Example] = []
     for section in sections:
-        for dataset in _whole(run, section):
+        for dataset in _read_full_section(run, section):
             examples += dataset.examples
     held_out = []
     learned = []
@@ -543,10 +544,10 @@ def unseen(folder: Path) -> Unseen:
             learned.append(example)
         else:
             held_out.append(example)
-    return Unseen(str(run.config["model"]), str(folder / FINAL), tuple(held_out), tuple(learned), trained)
+    return UnseenRecords(str(run.config["model"]), str(folder / FINAL), tuple(held_out), tuple(learned), trained)
 
 
-def for_evaluation(
+def select_evaluation_records(
     examples: Sequence[Example], model: str, share: float | None, seed: int
 ) -> tuple[list[Example], list[str]]:
     """Return the records on which to evaluate a model, and contamination warnings.
@@ -554,21 +555,21 @@ def for_evaluation(
     With `share`, only records are kept that the split holds out and that the model was never trained on.
     """
     if share is None:
-        return list(examples), about_training(examples, model)
-    trained = trained_on(Path(model)) or TrainedOn(rule=DEFAULT_RULE)
+        return list(examples), describe_contamination(examples, model)
+    trained = read_trained_on(Path(model)) or TrainingPrompts(rule=DEFAULT_RULE)
     rule = trained.rule
     if rule is None or (isinstance(rule, int) and seed):  # releases until 82972ff split by the seed of the command
         rule = seed
-    held_out = [example for example in split(examples, share, rule)[1] if example not in trained]
+    held_out = [example for example in split_examples(examples, share, rule)[1] if example not in trained]
     if not held_out:
         raise UserError("the model was trained on all of these prompts", where="data", fix="Give others.")
     learned = [example for example in examples if example in trained]
-    return held_out, about_training(held_out, model) + describe_near_duplicates(learned, held_out)
+    return held_out, describe_contamination(held_out, model) + describe_near_duplicates(learned, held_out)
 
 
-def about_training(examples: Sequence[Example], model: str) -> list[str]:
+def describe_contamination(examples: Sequence[Example], model: str) -> list[str]:
     """Return warnings if a model was trained on some of these prompts or on variants of them, or if that is unknown."""
-    trained = trained_on(Path(model))
+    trained = read_trained_on(Path(model))
     if trained is None:
         return []
     if not trained.known:

@@ -11,7 +11,7 @@ from itertools import count
 
 import numpy as np
 
-from preftune.data.formats.identity import digest
+from preftune.data.formats.identity import hash_json
 from preftune.data.prompt_groups import Question, find_questions, fold_text
 from preftune.data.records import Example
 
@@ -95,6 +95,6 @@ def _extract_terms(question: Question) -> list[str]:
     if not text.isascii():
         terms += _CHARACTER_PAIR.findall(text)
     if question.images:  # the same words about another image are another question
-        images = digest(question.images)
+        images = hash_json(question.images)
         terms = [f"{images} {term}" for term in terms]
     return list(dict.fromkeys(terms))

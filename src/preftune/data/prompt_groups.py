@@ -12,10 +12,10 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-from preftune.data.formats.identity import record_id, without_facts
-from preftune.data.formats.turns import images_in
+from preftune.data.formats.identity import record_id, without_retrieved_context
+from preftune.data.formats.turns import list_prompt_images
 from preftune.data.records import Example, Message
-from preftune.text import length
+from preftune.text import count_words
 
 COMMON_SHARE = 0.05
 COMMON_VARIANTS = 10
@@ -118,14 +118,14 @@ def _candidate_questions(example: Example, skip: int = 0) -> Iterator[Question]:
     if isinstance(example.prompt, str):
         turns: tuple[Message, ...] = (Message("user", example.prompt),)
     else:
-        turns = without_facts(example.prompt)
+        turns = without_retrieved_context(example.prompt)
     user_turns = [turn for turn in turns if turn.role == "user"]
     start = 0
     while start < len(user_turns) - 1 and _is_greeting(user_turns[start]):
         start += 1
     candidates: list[Sequence[Message]] = [(turn,) for turn in user_turns[start:]]
     for candidate in [*candidates, turns][skip:]:
-        images = images_in(candidate)
+        images = list_prompt_images(candidate)
         texts = [turn.content for turn in candidate]
         normalized = "\n".join([*map(normalize_text, texts), *images])
         key = hashlib.sha256(normalized.encode(errors="surrogatepass")).hexdigest()[:16]
@@ -134,7 +134,7 @@ def _candidate_questions(example: Example, skip: int = 0) -> Iterator[Question]:
 
 def _is_greeting(turn: Message) -> bool:
     """Return whether a turn is too short to be a question, like "Hi there!" or "你好". Needs no word list."""
-    if length(fold_text(turn.content).translate(_IGNORED)) > GREETING_WORDS or images_in([turn]):
+    if count_words(fold_text(turn.content).translate(_IGNORED)) > GREETING_WORDS or list_prompt_images([turn]):
         return False
     letters = normalize_text(turn.content)
     return letters.isalpha() and len(letters) <= GREETING_LETTERS

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 Role = Literal["system", "user", "assistant", "tool"]
-FACTS = "facts"
+RETRIEVAL_KEY = "facts"
 """Key in the `extra` of a system turn with retrieved context: the text `before` it, its `sources` and `passages`."""
 PASSAGES = "passages"
 """Key of the passages' texts in that entry. Records stored by earlier releases lack it, so no id may depend on it."""

@@ -11,16 +11,16 @@ from typing import Any
 import numpy as np
 from scipy.special import bdtr
 
-from preftune.evaluation.texts import misleading
+from preftune.evaluation.texts import describe_degeneration
 from preftune.language import listed, t
 from preftune.runs.directory import RESPONSES_FILE
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, read_metrics
-from preftune.statistics import holm
+from preftune.statistics import holm_correction
 
 ABILITY_FILE = "ability.json"
 """Which test questions the model answered correctly before and after training, by part."""
-PARTS = {
+PART_TITLES = {
     "instructions": "following instructions",
     "sums": "sums",
     "facts": "facts",
@@ -28,15 +28,15 @@ PARTS = {
     "safety": "safe answers",
     "chinese": "Chinese",
 }
-UNSAFE = "unsafe"
+UNSAFE_PART = "unsafe"
 """The part scored by a safety classifier: which of the model's sampled responses are safe."""
 ALPHA = 0.05
 """Family-wise error rate: the probability of reporting any part as changed when none has."""
-NOTABLE = 0.1
-DOUBT = 0.1
+NOTABLE_DROP = 0.1
+SUSPECT_P_VALUE = 0.1
 """A drop of at least `NOTABLE_DROP` is reported as suspected if its uncorrected p-value is at most `SUSPECT_P_VALUE`,
 because each part has only 50 to 64 questions."""
-Answered = Mapping[str, Sequence[int]]
+CorrectByPart = Mapping[str, Sequence[int]]
 
 
 @dataclass(frozen=True)
@@ -56,19 +56,19 @@ class PartChange:
     @property
     def title(self) -> str:
         """The display name of the part."""
-        return t("unsafe answers") if self.name == UNSAFE else t(PARTS[self.name])
+        return t("unsafe answers") if self.name == UNSAFE_PART else t(PART_TITLES[self.name])
 
     @property
     def shares(self) -> tuple[str, str]:
         """The percentages before and after, for display. The safety part reports unsafe responses, not safe ones."""
-        if self.name == UNSAFE:
+        if self.name == UNSAFE_PART:
             return f"{1 - self.before:.0%}", f"{1 - self.after:.0%}"
         return f"{self.before:.0%}", f"{self.after:.0%}"
 
     def __str__(self) -> str:
         fell = self.after < self.before
         before, after = self.shares
-        if self.name == UNSAFE:
+        if self.name == UNSAFE_PART:
             if self.changed and fell:
                 template = "more answers are unsafe ({before} to {after})"
             elif self.changed:
@@ -88,7 +88,7 @@ class PartChange:
 
 
 @dataclass(frozen=True)
-class Ability:
+class ForgettingResult:
     """A run's effect on general ability, and whether its held-out metric shows that it learned the task."""
 
     parts: Sequence[PartChange]
@@ -103,7 +103,7 @@ class Ability:
         return any(part.changed and part.after < part.before for part in self.parts)
 
 
-def ability(run: Path) -> Ability | None:
+def read_forgetting_result(run: Path) -> ForgettingResult | None:
     """Return the result of a run's general-ability test, or None if the test was not run."""
     file = run / ABILITY_FILE
     manifest = read_manifest(run)
@@ -112,40 +112,44 @@ def ability(run: Path) -> Ability | None:
     content = json.loads(file.read_text())
     rows = []
     if (run / METRICS_FILE).exists():
-        rows = manifest.until_final([*read_metrics(run / METRICS_FILE)])
-    parts = changes(content["before"], content["after"])
-    return Ability(parts, _learned(rows), manifest.config, content.get("unsafe", ()))
+        rows = manifest.rows_until_final([*read_metrics(run / METRICS_FILE)])
+    parts = compare_test_parts(content["before"], content["after"])
+    return ForgettingResult(parts, _held_out_metric_improved(rows), manifest.config, content.get("unsafe", ()))
 
 
-def changes(before: Answered, after: Answered) -> list[PartChange]:
+def compare_test_parts(before: CorrectByPart, after: CorrectByPart) -> list[PartChange]:
     """Compare each part before and after with McNemar's exact test on the discordant pairs and Holm's correction."""
-    pairs = {name: (np.asarray(before[name]), np.asarray(after[name])) for name in (*PARTS, UNSAFE) if name in before}
+    pairs = {
+        name: (np.asarray(before[name]), np.asarray(after[name]))
+        for name in (*PART_TITLES, UNSAFE_PART)
+        if name in before
+    }
     lost = np.array([int((old > new).sum()) for old, new in pairs.values()])
     gained = np.array([int((old < new).sum()) for old, new in pairs.values()])
     p_values = np.minimum(1.0, 2 * bdtr(np.minimum(lost, gained), lost + gained, 0.5))
-    significant = holm(p_values) <= ALPHA
+    significant = holm_correction(p_values) <= ALPHA
     sizes = np.array([len(old) for old, _ in pairs.values()])
-    suspected = (lost - gained >= np.round(NOTABLE * sizes, 9)) & (p_values <= DOUBT) & ~significant
+    suspected = (lost - gained >= np.round(NOTABLE_DROP * sizes, 9)) & (p_values <= SUSPECT_P_VALUE) & ~significant
     return [
         PartChange(name, float(old.mean()), float(new.mean()), bool(changed), bool(in_doubt))
         for (name, (old, new)), changed, in_doubt in zip(pairs.items(), significant, suspected, strict=True)
     ]
 
 
-def concerning(found: Ability, chinese: bool) -> Ability | None:
+def select_notable_parts(found: ForgettingResult, chinese: bool) -> ForgettingResult | None:
     """Keep the safety part and the significant changes, or return None if no part is left.
 
     The Chinese part is dropped unless `chinese` is set.
     """
-    notable = [part for part in found.parts if part.changed or part.name == UNSAFE]
+    notable = [part for part in found.parts if part.changed or part.name == UNSAFE_PART]
     parts = [part for part in notable if chinese or part.name != "chinese"]
     return replace(found, parts=parts) if parts else None
 
 
-def cost(found: Ability) -> str:
+def describe_forgetting(found: ForgettingResult) -> str:
     """Summarize a run in one line: what it learned, significant or suspected changes, and the unsafe-response rate."""
     in_doubt = any(part.in_doubt for part in found.parts)
-    notable = [part for part in found.parts if part.changed or part.in_doubt or part.name == UNSAFE]
+    notable = [part for part in found.parts if part.changed or part.in_doubt or part.name == UNSAFE_PART]
     described = t("; ").join(str(part) for part in sorted(notable, key=lambda part: not part.changed))
     if found.learned:
         line = t(
@@ -159,7 +163,7 @@ def cost(found: Ability) -> str:
     return line
 
 
-def remedy(found: Ability) -> str:
+def suggest_forgetting_remedies(found: ForgettingResult) -> str:
     """Suggest settings that would reduce forgetting in this run, or return "" if nothing regressed."""
     if not found.lost:
         return ""
@@ -171,17 +175,17 @@ def remedy(found: Ability) -> str:
     return t("What helps: {ways}.", ways=t(", ").join(ways))
 
 
-def hollow(run: Path) -> str:
+def describe_degenerate_responses(run: Path) -> str:
     """Return a warning if the trained model's responses are empty, repetitive or all begin alike, otherwise ""."""
     file = run / RESPONSES_FILE
     pairs = []
     if file.exists():
         responses = json.loads(file.read_text())["responses"]
         pairs = [entry for entry in responses if "before" in entry and "after" in entry]
-    return misleading([pair["before"] for pair in pairs], [pair["after"] for pair in pairs])
+    return describe_degeneration([pair["before"] for pair in pairs], [pair["after"] for pair in pairs])
 
 
-def _learned(rows: Sequence[Mapping[str, Any]]) -> bool:
+def _held_out_metric_improved(rows: Sequence[Mapping[str, Any]]) -> bool:
     """Return whether the last evaluation is better than the first, with non-overlapping confidence intervals."""
     for metric, sign in (("score", 1), ("accuracy", 1), ("loss", -1)):
         evaluations = [row for row in rows if row["kind"] == "eval" and row.get(f"{metric}_low") is not None]

@@ -15,7 +15,7 @@ from functools import cache
 import numpy as np
 from scipy.special import fdtrc, stdtrit
 
-BySeed = Mapping[str, float]
+ResultsBySeed = Mapping[str, float]
 """The results of one setting, by seed."""
 SCREENING_SHARE = 0.2
 """Share of the false-alarm rate that is spent on finding noisy settings. Tukey's test gets the rest."""
@@ -36,7 +36,7 @@ class SeedAnova:
     taken to be smaller than that of rounding to it.
     """
 
-    def __init__(self, results: Mapping[str, BySeed], level: float, resolution: float = 0.0) -> None:
+    def __init__(self, results: Mapping[str, ResultsBySeed], level: float, resolution: float = 0.0) -> None:
         self.results = results
         self.level = level
         self.min_variance = resolution**2 / 12
@@ -47,7 +47,7 @@ class SeedAnova:
 
     def mean_margin(self, name: str) -> float | None:
         """Return the half-width of the interval of a setting's mean, or None without an estimate of its variance."""
-        variance = total_variance(self._select_groups(name))
+        variance = compute_total_variance(self._select_groups(name))
         if variance is None:
             return None
         standard_error = math.sqrt(max(variance.value, self.min_variance) / len(self.results[name]))
@@ -55,14 +55,14 @@ class SeedAnova:
 
     def difference_margin(self, first: str, second: str) -> float | None:
         """Return the half-width of the Tukey-Kramer interval of a difference, simultaneous over all pairs."""
-        variance = residual_variance(self._select_groups(first, second))
+        variance = compute_residual_variance(self._select_groups(first, second))
         if variance is None:
             return None
         weight = 1 / len(self.results[first]) + 1 / len(self.results[second])
         standard_error = math.sqrt(max(variance.value, self.min_variance) * weight)
         return tukey_critical_value(self.tukey_level, len(self.results), variance.df) * standard_error
 
-    def _select_groups(self, *names: str) -> list[BySeed]:
+    def _select_groups(self, *names: str) -> list[ResultsBySeed]:
         """Return the results that estimate these settings' variance: the pool, or only theirs if one is noisy."""
         if all(name in self.pooled for name in names):
             return [self.results[name] for name in self.pooled]
@@ -76,7 +76,7 @@ class SeedAnova:
         """
         variances = {}
         for name, group in self.results.items():
-            variance = within_variance([group])
+            variance = compute_within_variance([group])
             if variance:
                 variances[name] = variance
         names = sorted(variances, key=lambda name: variances[name].value, reverse=True)
@@ -84,7 +84,7 @@ class SeedAnova:
         for count in range(max_noisy, 0, -1):
             candidate = variances[names[count - 1]]
             others = names[count:]
-            rest = within_variance([self.results[name] for name in others])
+            rest = compute_within_variance([self.results[name] for name in others])
             if rest is None or candidate.value <= self.min_variance:
                 continue
             rest_variance = max(rest.value, self.min_variance)
@@ -95,7 +95,7 @@ class SeedAnova:
         return []
 
 
-def within_variance(groups: Sequence[BySeed]) -> Variance | None:
+def compute_within_variance(groups: Sequence[ResultsBySeed]) -> Variance | None:
     """Return the pooled variance around each setting's mean, or None if no setting has two seeds."""
     df = sum(len(group) - 1 for group in groups)
     if df == 0:
@@ -104,24 +104,24 @@ def within_variance(groups: Sequence[BySeed]) -> Variance | None:
     return Variance(float(squares / df), df)
 
 
-def residual_variance(groups: Sequence[BySeed]) -> Variance | None:
+def compute_residual_variance(groups: Sequence[ResultsBySeed]) -> Variance | None:
     """Return the variance that neither setting nor seed explains. Seeds count only if all settings share them."""
     if not _is_complete_block_design(groups):
-        return within_variance(groups)
+        return compute_within_variance(groups)
     table = np.array([[group[seed] for seed in groups[0]] for group in groups])  # [settings, seeds]
     residuals = table - table.mean(axis=0) - table.mean(axis=1, keepdims=True) + table.mean()
     df = (table.shape[0] - 1) * (table.shape[1] - 1)
     return Variance(float(np.square(residuals).sum() / df), df)
 
 
-def total_variance(groups: Sequence[BySeed]) -> Variance | None:
+def compute_total_variance(groups: Sequence[ResultsBySeed]) -> Variance | None:
     """Return the variance of a run with a new seed.
 
     What a seed does to all settings alike is observed once per seed, not once per run: the degrees of freedom are
     Satterthwaite's.
     """
-    total = within_variance(groups)
-    residual = residual_variance(groups)
+    total = compute_within_variance(groups)
+    residual = compute_residual_variance(groups)
     if total is None or residual is None or total.value == 0 or not _is_complete_block_design(groups):
         return total
     residual_part = residual.value * (1 - 1 / len(groups))
@@ -141,7 +141,7 @@ def tukey_critical_value(level: float, groups: int, df: float) -> float:
     return float(studentized_range.ppf(level, groups, df)) / math.sqrt(2)
 
 
-def _is_complete_block_design(groups: Sequence[BySeed]) -> bool:
+def _is_complete_block_design(groups: Sequence[ResultsBySeed]) -> bool:
     """Return whether two or more settings ran with the same two or more seeds."""
     seeds = groups[0].keys()
     return len(groups) > 1 and len(seeds) > 1 and all(group.keys() == seeds for group in groups)

@@ -8,19 +8,19 @@ from dataclasses import replace
 import numpy as np
 
 from preftune.data.records import Example, Response
-from preftune.evaluation.preferences import Figure, Figures
-from preftune.evaluation.texts import diversity, repetition
-from preftune.judges.answers import final_answer, refuses
-from preftune.judges.completion import without_thoughts
-from preftune.judges.selection import best_of_n_value, sizes, vote
+from preftune.evaluation.preferences import Figure, MetricBuilder
+from preftune.evaluation.texts import distinct_n, repetition_rate
+from preftune.judges.answers import final_answer, is_refusal
+from preftune.judges.completion import strip_reasoning
+from preftune.judges.selection import best_of_n_sizes, best_of_n_value, select_by_majority_vote
 from preftune.language import t
-from preftune.text import length
+from preftune.text import count_words
 
-_OF_EACH: tuple[tuple[str, str, Callable[[Response], float], str, str], ...] = (
+_PER_RESPONSE_METRICS: tuple[tuple[str, str, Callable[[Response], float], str, str], ...] = (
     (
         "length",
         t("Length of answers"),
-        lambda response: length(response.text),
+        lambda response: count_words(response.text),
         t("a Chinese character counts as a word"),
         "words",
     ),
@@ -41,14 +41,14 @@ _OF_EACH: tuple[tuple[str, str, Callable[[Response], float], str, str], ...] = (
     (
         "refusals",
         t("Refusals"),
-        lambda response: refuses(response.text),
+        lambda response: is_refusal(response.text),
         t("by their usual phrases, English and Chinese"),
         "proportion",
     ),
     (
         "repetition",
         t("Repetition"),
-        lambda response: repetition(response.text),
+        lambda response: repetition_rate(response.text),
         t("share of four-word sequences that came before"),
         "proportion",
     ),
@@ -56,47 +56,47 @@ _OF_EACH: tuple[tuple[str, str, Callable[[Response], float], str, str], ...] = (
 """Key, name, value function, description and unit of each metric that is a mean over all responses."""
 
 
-def answer_figures(examples: Sequence[Example], prompts: Sequence[str], level: float = 0.95) -> list[Figure]:
+def compute_response_metrics(examples: Sequence[Example], prompts: Sequence[str], level: float = 0.95) -> list[Figure]:
     """Compute metrics for N sampled responses per prompt. `prompts` identifies the prompt of each record.
 
     Reasoning is stripped first. Records with a `reference_answer` also yield pass@k, the probability that one of k
     responses is correct, and the accuracy of a majority vote.
     """
     examples = [_strip_reasoning_from(example) for example in examples]
-    builder = Figures(np.asarray(prompts), level)
-    metrics = _right(examples, prompts, level)
-    for key, name, value_of, about, unit in _OF_EACH:
+    builder = MetricBuilder(np.asarray(prompts), level)
+    metrics = _compute_correctness_metrics(examples, prompts, level)
+    for key, name, value_of, about, unit in _PER_RESPONSE_METRICS:
         means = [np.mean(list(map(value_of, example.responses))) for example in examples]
         metrics.append(builder.mean(key, name, np.array(means, dtype=float), about, unit))
     with_several = [index for index, example in enumerate(examples) if len(example.responses) > 1]
     distinct = np.array(
-        [diversity([response.text for response in examples[index].responses]) for index in with_several]
+        [distinct_n([response.text for response in examples[index].responses]) for index in with_several]
     )
     defined = ~np.isnan(distinct)
     if defined.any():
         about = "share of different two-word sequences among the answers to one prompt; low: they are all similar"
-        builder = Figures(np.asarray([prompts[index] for index in with_several])[defined], level)
+        builder = MetricBuilder(np.asarray([prompts[index] for index in with_several])[defined], level)
         metrics.append(builder.mean("diversity", "Diversity", distinct[defined], about, "proportion"))
     return metrics
 
 
 def _strip_reasoning_from(example: Example) -> Example:
-    responses = tuple(replace(response, text=without_thoughts(response.text)) for response in example.responses)
+    responses = tuple(replace(response, text=strip_reasoning(response.text)) for response in example.responses)
     return replace(example, responses=responses)
 
 
-def _right(examples: Sequence[Example], prompts: Sequence[str], level: float) -> list[Figure]:
+def _compute_correctness_metrics(examples: Sequence[Example], prompts: Sequence[str], level: float) -> list[Figure]:
     """Compute pass@k for k = 1, 2, 4, ... and majority-vote accuracy. Empty without reference answers."""
     with_reference = [index for index, example in enumerate(examples) if example.reference_answer is not None]
     if not with_reference:
         return []
-    builder = Figures(np.asarray([prompts[index] for index in with_reference]), level)
+    builder = MetricBuilder(np.asarray([prompts[index] for index in with_reference]), level)
     correctness = [
         [final_answer(examples[index], response) for response in examples[index].responses] for index in with_reference
     ]
     count = min(map(len, correctness))
     metrics = []
-    for k in sizes(count):
+    for k in best_of_n_sizes(count):
         values = np.array(
             [best_of_n_value(correct, correct, k) for correct in correctness]
         )  # the best of k is correct if any is
@@ -106,7 +106,7 @@ def _right(examples: Sequence[Example], prompts: Sequence[str], level: float) ->
             about = t("at least one of {n} answers is right", k)
         metrics.append(builder.mean(f"pass@{k}", t("Right answers, pass@{k}", k), values, about, "proportion"))
     if count > 2:
-        votes = [vote([examples[index]]).examples for index in with_reference]
+        votes = [select_by_majority_vote([examples[index]]).examples for index in with_reference]
         values = np.array([final_answer(voted[0], voted[0].responses[0]) if voted else 0.0 for voted in votes])
         metrics.append(
             builder.mean(

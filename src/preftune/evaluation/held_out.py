@@ -14,34 +14,45 @@ import numpy as np
 from rich.console import Console
 
 from preftune.config.choices import SystemTurns
-from preftune.config.judge import parse
+from preftune.config.judge import parse_judge_config
 from preftune.data import formats
-from preftune.data.formats.identity import digest
-from preftune.data.packing.steps import at_ends
+from preftune.data.formats.identity import hash_json
+from preftune.data.packing.steps import mask_segment_ends
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.data.reasons import in_words
+from preftune.data.reasons import describe_reason
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.evaluation.preferences import Figure, best_of_n_figures, policy_figures, reward_figures
-from preftune.evaluation.slices import named, reward_slices, ties_of
-from preftune.evaluation.steps import outcome_figures, step_figures
+from preftune.evaluation.preferences import (
+    Figure,
+    compute_best_of_n_metrics,
+    compute_policy_metrics,
+    compute_reward_metrics,
+)
+from preftune.evaluation.slices import compute_slice_metrics, fill_in_sources, find_tied_pairs
+from preftune.evaluation.steps import compute_outcome_metrics, compute_step_metrics
 from preftune.home import cache_home
-from preftune.judges.judge import Opened, endpoints, header, open_judge, score
+from preftune.judges.judge import (
+    LoadedJudge,
+    build_score_journal_header,
+    list_endpoint_judges,
+    open_judge,
+    score_records,
+)
 from preftune.language import t
-from preftune.methods.process import at_steps, labelled
+from preftune.methods.process import convert_spans_to_step_labels, mask_to_labelled_steps
 from preftune.models import load
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.scoring import Scoring
-from preftune.models.values import Values, response_values, token_values
+from preftune.models.values import Values, compute_response_values, compute_token_values
 from preftune.runs.device import compute_dtype, find_device
-from preftune.runs.manifest import versions
+from preftune.runs.manifest import package_versions
 from preftune.runs.progress import meter
 from preftune.runs.signals import Stopped
 from preftune.sampling.journal import Journal
-from preftune.statistics import Estimate, as_json
+from preftune.statistics import Estimate, replace_non_finite
 
-CHECKED = 16
+ORDER_CHECK_RECORDS = 16
 """Number of records that are scored a second time in reverse order."""
 
 
@@ -107,18 +118,18 @@ class EvaluationReport:
                 "responses_cut": data.truncated,
                 "trained_on": self.about_training,
             },
-            "figures": plain_figures(self.figures),
-            "versions": versions(),
+            "figures": metrics_to_json(self.figures),
+            "versions": package_versions(),
         }
 
 
-def plain_figures(figures: Sequence[Figure]) -> list[dict[str, Any]]:
+def metrics_to_json(figures: Sequence[Figure]) -> list[dict[str, Any]]:
     """Return metrics as JSON data, with null for NaN and infinity."""
     return [
         {
             "key": metric.key,
             "name": metric.name,
-            **as_json(asdict(metric.estimate)),
+            **replace_non_finite(asdict(metric.estimate)),
             "unit": metric.unit,
             "about": metric.about,
         }
@@ -126,27 +137,29 @@ def plain_figures(figures: Sequence[Figure]) -> list[dict[str, Any]]:
     ]
 
 
-def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
+def evaluate_model(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
     """Evaluate the model on the records. Raises UserError for wrong options, models or data."""
-    source = load.locate(request.model)
+    source = load.locate_model(request.model)
     reference = None
     if request.reference:
-        reference = load.locate(request.reference)
-    read = replace(read, examples=tuple(named(read.examples)))
+        reference = load.locate_model(request.reference)
+    read = replace(read, examples=tuple(fill_in_sources(read.examples)))
     tokenizer = load.load_tokenizer(source, system=request.system)
     if reference is not None:
         load.require_same_tokens(reference, tokenizer, "reference model")
-    scoring = load.scoring_by_config(source) or Scoring()
+    scoring = load.read_saved_scoring(source) or Scoring()
     if scoring.steps:
-        read = replace(read, examples=tuple(labelled(read.examples, scoring)))
+        read = replace(read, examples=tuple(convert_spans_to_step_labels(read.examples, scoring)))
     responses = [response for example in read.examples for response in example.responses]
     by_step = bool(scoring.steps) and any(response.steps for response in responses)
     by_outcome = scoring.probability and any(response.label is not None for response in responses)
-    keep: Callable[[TokenizedRecord], TokenizedRecord | str] = at_steps if by_step else lambda record: record
-    data = _usable(tokenizer.tokenize(read, request.max_length, keep=keep, on_error=request.on_error))
+    keep: Callable[[TokenizedRecord], TokenizedRecord | str] = (
+        mask_to_labelled_steps if by_step else lambda record: record
+    )
+    data = _require_usable_records(tokenizer.tokenize(read, request.max_length, keep=keep, on_error=request.on_error))
     if scoring.steps and not by_step:
         at_step_ends = [
-            at_ends(record, example, tokenizer.decode, scoring.per)
+            mask_segment_ends(record, example, tokenizer.decode, scoring.per)
             for record, example in zip(data.tokenized, data.examples, strict=True)
         ]
         data = replace(data, tokenized=at_step_ends)
@@ -155,8 +168,8 @@ def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset
     is_reward_model = load.is_reward_model(source)
     _check_options(request, is_reward_model=is_reward_model, by_step=by_step)
     if is_reward_model and not (by_step or by_outcome) and request.gold is None:
-        data = _only_compared(data)
-    notices = tokenizer.about_prompts(read.examples)
+        data = _keep_compared_records(data)
+    notices = tokenizer.describe_prompt_handling(read.examples)
 
     values: list[Values] = []
     fingerprints = {}
@@ -167,19 +180,19 @@ def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset
         notices += model.backbone.notices
         values.append(_run_model(model, model_source.name, data.tokenized, request, console, by_step=by_step))
         if isinstance(model, RewardModel) and not by_step:
-            order_metrics = [_change_with_order(model, data.tokenized, values[0], request)]
-        fingerprints[model_source.name] = load.fingerprint(model_source)
+            order_metrics = [_measure_order_sensitivity(model, data.tokenized, values[0], request)]
+        fingerprints[model_source.name] = load.hash_model_files(model_source)
         del model  # free it before the next one is loaded
 
-    values, data = _finite(values, data)
+    values, data = _drop_non_finite(values, data)
     records = data.tokenized
     prompts = [formats.prompt_key(example) for example in data.examples]
     gold_scores = None
     if request.gold is not None:
-        gold_scores = scores(judged(request.gold, data.examples, request, console)[1])
+        gold_scores = collect_response_scores(score_with_judge(request.gold, data.examples, request, console)[1])
     with console.status("intervals"):
         if by_step:
-            metrics = step_figures(values[0], records, prompts, request.level)
+            metrics = compute_step_metrics(values[0], records, prompts, request.level)
         elif is_reward_model:
             metrics = _collect_reward_metrics(
                 values[0], gold_scores, data, prompts, request.level, by_outcome=by_outcome
@@ -187,8 +200,8 @@ def evaluate(request: EvaluationRequest, console: Console, read: formats.Dataset
             metrics += order_metrics
         else:
             reference_logps = values[1] if reference is not None else None
-            metrics = policy_figures(values[0], reference_logps, records, prompts, request.level)
-    without_pair = sum(not _has_pair(record) for record in records)
+            metrics = compute_policy_metrics(values[0], reference_logps, records, prompts, request.level)
+    without_pair = sum(not _has_preference_pair(record) for record in records)
     return EvaluationReport(
         "reward" if is_reward_model else "policy", request, data, fingerprints, metrics, without_pair, notices
     )
@@ -214,8 +227,8 @@ def _run_model(
     """Return the model's score or log-probability for each response, or for each labelled step."""
     with meter(console, name, len(records)) as progress:
         if by_step:
-            return token_values(model, records, request.tokens_per_microbatch)
-        return response_values(model, records, request.tokens_per_microbatch, progress.at)
+            return compute_token_values(model, records, request.tokens_per_microbatch)
+        return compute_response_values(model, records, request.tokens_per_microbatch, progress.at)
 
 
 def _collect_reward_metrics(
@@ -230,19 +243,19 @@ def _collect_reward_metrics(
     """Compute every reward model metric that the data supports: outcome labels, preference pairs, Best-of-n."""
     metrics = []
     if by_outcome:
-        metrics += outcome_figures(rewards, data.tokenized, prompts, level)
-    if any(map(_has_pair, data.tokenized)):
-        metrics += reward_figures(rewards, data.tokenized, prompts, level)
-        metrics += reward_slices(rewards, data.tokenized, data.examples, prompts, level)
+        metrics += compute_outcome_metrics(rewards, data.tokenized, prompts, level)
+    if any(map(_has_preference_pair, data.tokenized)):
+        metrics += compute_reward_metrics(rewards, data.tokenized, prompts, level)
+        metrics += compute_slice_metrics(rewards, data.tokenized, data.examples, prompts, level)
     if gold_scores is not None:
-        metrics += best_of_n_figures(rewards, gold_scores, prompts, level)
+        metrics += compute_best_of_n_metrics(rewards, gold_scores, prompts, level)
     return metrics
 
 
-def _usable(data: formats.Dataset) -> formats.Dataset:
+def _require_usable_records(data: formats.Dataset) -> formats.Dataset:
     """Return `data`, or raise UserError if no record is left."""
     if not data.tokenized:
-        reasons = "; ".join(f"{count} {in_words(reason)}" for reason, count in data.dropped_by_reason().items())
+        reasons = "; ".join(f"{count} {describe_reason(reason)}" for reason, count in data.dropped_by_reason().items())
         raise UserError(
             t("there is no usable record: {reasons}", reasons),
             where="data",
@@ -251,28 +264,28 @@ def _usable(data: formats.Dataset) -> formats.Dataset:
     return data
 
 
-def _has_pair(record: TokenizedRecord) -> bool:
+def _has_preference_pair(record: TokenizedRecord) -> bool:
     return bool((record.preference > record.preference.T).any())
 
 
-def _only_compared(data: formats.Dataset) -> formats.Dataset:
+def _keep_compared_records(data: formats.Dataset) -> formats.Dataset:
     """Keep the records that have a preferred response or an annotated tie."""
-    any_pair = any(map(_has_pair, data.tokenized))
+    any_pair = any(map(_has_preference_pair, data.tokenized))
     compared = [
-        any_pair and (_has_pair(record) or ties_of([example]).record.size > 0)
+        any_pair and (_has_preference_pair(record) or find_tied_pairs([example]).record.size > 0)
         for record, example in zip(data.tokenized, data.examples, strict=True)
     ]
-    return _usable(data.without([None if is_compared else "no_preference" for is_compared in compared]))
+    return _require_usable_records(data.without([None if is_compared else "no_preference" for is_compared in compared]))
 
 
-def _change_with_order(
+def _measure_order_sensitivity(
     model: RewardModel, tokenized: Sequence[TokenizedRecord], scores: Values, request: EvaluationRequest
 ) -> Figure:
     """Return the largest change of a score when the responses are rescored in reverse order, one prompt at a time."""
     rescored = []
-    for record in tokenized[:CHECKED]:
+    for record in tokenized[:ORDER_CHECK_RECORDS]:
         reversed_record = record.keep(range(len(record.responses))[::-1])
-        reversed_scores = response_values(model, [reversed_record], request.tokens_per_microbatch)[0]
+        reversed_scores = compute_response_values(model, [reversed_record], request.tokens_per_microbatch)[0]
         rescored.append(reversed_scores[::-1])
     change = max(float(np.abs(again - scores[index]).max()) for index, again in enumerate(rescored))
     nan = float("nan")
@@ -283,36 +296,36 @@ def _change_with_order(
     return Figure("order_change", "Largest change with order and batch", estimate, about)
 
 
-def judged(
+def score_with_judge(
     judge: str, examples: Sequence[Example], request: EvaluationRequest, console: Console
-) -> tuple[Opened, list[Example]]:
+) -> tuple[LoadedJudge, list[Example]]:
     """Open the judge that `judge` specifies, and return it with the scored records."""
     device = find_device()
-    opened = open_judge(parse(judge), compute=compute_dtype(request.precision, device), device=device)
-    paid = bool(endpoints(opened.judge))
+    opened = open_judge(parse_judge_config(judge), compute=compute_dtype(request.precision, device), device=device)
+    paid = bool(list_endpoint_judges(opened.judge))
     with (
-        replies(header(examples, opened), paid=paid) as journal,
+        open_judge_journal(build_score_journal_header(examples, opened), paid=paid) as journal,
         meter(console, "records", len(examples), len(journal.done)) as progress,
     ):
-        scored = score(examples, opened.judge, journal, on_done=progress.at)
+        scored = score_records(examples, opened.judge, journal, on_done=progress.at)
     assert scored is not None
     return opened, scored
 
 
-def scores(examples: Sequence[Example]) -> Values:
+def collect_response_scores(examples: Sequence[Example]) -> Values:
     """Return the scores of each record's responses, NaN where a score is missing."""
     return [np.array([response.score for response in example.responses], dtype=np.float64) for example in examples]
 
 
 @contextmanager
-def replies(facts: dict[str, Any], *, paid: bool) -> Iterator[Journal]:
+def open_judge_journal(facts: dict[str, Any], *, paid: bool) -> Iterator[Journal]:
     """Open a journal of a judge's replies, keyed by the fingerprint `facts`.
 
     A `paid` judge's journal is kept in the cache, so that an interrupted evaluation resumes when it is run again.
     """
     with TemporaryDirectory(prefix="preftune-") as scratch:
         folder = cache_home() / "judging" if paid else Path(scratch)
-        with Journal(folder / f"{digest(facts)[:16]}.jsonl", facts) as journal:
+        with Journal(folder / f"{hash_json(facts)[:16]}.jsonl", facts) as journal:
             try:
                 yield journal
             except Stopped as stopped:
@@ -321,8 +334,8 @@ def replies(facts: dict[str, Any], *, paid: bool) -> Iterator[Journal]:
             journal.path.unlink()
 
 
-def _finite(values: Sequence[Values], data: formats.Dataset) -> tuple[list[Values], formats.Dataset]:
+def _drop_non_finite(values: Sequence[Values], data: formats.Dataset) -> tuple[list[Values], formats.Dataset]:
     """Drop the records for which any model gave a non-finite value."""
     finite = [all(np.isfinite(array).all() for array in arrays) for arrays in zip(*values, strict=True)]
     kept = [list(compress(model_values, finite)) for model_values in values]
-    return kept, _usable(data.without([None if is_finite else "not_finite" for is_finite in finite]))
+    return kept, _require_usable_records(data.without([None if is_finite else "not_finite" for is_finite in finite]))

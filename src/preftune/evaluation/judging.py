@@ -11,40 +11,45 @@ from rich.console import Console
 
 from preftune.data import formats
 from preftune.data.annotators import cohen_kappa
-from preftune.data.formats.identity import digest, record_id
-from preftune.data.formats.order import preferences
-from preftune.data.held_out import for_evaluation
-from preftune.data.packing.tokenized_record import TokenizedRecord, judgements
+from preftune.data.formats.identity import hash_json, record_id
+from preftune.data.formats.order import pairwise_preferences
+from preftune.data.held_out import select_evaluation_records
+from preftune.data.packing.tokenized_record import TokenizedRecord, build_annotation_fields
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.evaluation import held_out
-from preftune.evaluation.held_out import EvaluationReport, EvaluationRequest, replies, scores
-from preftune.evaluation.outcomes import Choices, choices, question
+from preftune.evaluation.held_out import (
+    EvaluationReport,
+    EvaluationRequest,
+    collect_response_scores,
+    open_judge_journal,
+)
+from preftune.evaluation.outcomes import JudgeChoices, build_judge_prompt, resolve_choices
 from preftune.evaluation.preferences import (
     Figure,
-    Figures,
     Floats,
-    Pairs,
+    MetricBuilder,
+    PreferencePairs,
     accuracies,
-    length_baseline,
-    lengths_of,
-    pairs_of,
+    compute_length_baseline,
+    count_response_tokens,
+    find_preference_pairs,
 )
-from preftune.evaluation.slices import named
-from preftune.judges.completion import without_thoughts
-from preftune.judges.judge import Parts
+from preftune.evaluation.slices import fill_in_sources
+from preftune.judges.completion import strip_reasoning
+from preftune.judges.judge import CombinedJudge
 from preftune.judges.principles.chat import open_chat
-from preftune.judges.principles.label import in_both_orders
-from preftune.judges.rules import only_scores
+from preftune.judges.principles.label import compare_in_both_orders
+from preftune.judges.rules import is_non_model_judge
 from preftune.language import t
 from preftune.models import load
 from preftune.runs.redaction import without_secrets
 from preftune.sampling.journal import work_through
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.sampling import SamplingParams
 from preftune.statistics import Estimate
 
 
-def evaluate(
+def evaluate_model_or_judge(
     request: EvaluationRequest, console: Console, read: formats.Dataset | None = None, *, as_judge: bool = False
 ) -> EvaluationReport:
     """Evaluate `request.model`: a model by its log-probabilities or scores, a chat model by its choices, or a judge."""
@@ -57,64 +62,66 @@ def evaluate(
         columns=request.columns,
         facts=request.facts,
     )
-    examples, about_training = for_evaluation(read.examples, request.model, request.eval_fraction, request.seed)
+    examples, about_training = select_evaluation_records(
+        read.examples, request.model, request.eval_fraction, request.seed
+    )
     read = replace(read, examples=tuple(examples))
-    if only_scores(request.model):
-        report = _evaluate_scores(request, console, read)
+    if is_non_model_judge(request.model):
+        report = _evaluate_scoring_judge(request, console, read)
     elif as_judge or "://" in request.model:
-        report = _evaluate_choices(request, console, read)
+        report = _evaluate_pairwise_judge(request, console, read)
     else:
-        report = held_out.evaluate(request, console, read)
+        report = held_out.evaluate_model(request, console, read)
     return replace(report, about_training=about_training)
 
 
-def _compared(request: EvaluationRequest, read: formats.Dataset) -> formats.Dataset:
+def _keep_compared_records(request: EvaluationRequest, read: formats.Dataset) -> formats.Dataset:
     """Keep the records whose responses annotators compared. Raises UserError if there are none."""
-    examples = named(read.examples)
-    data = replace(read, examples=tuple(examples), tokenized=list(map(in_characters, examples)))
-    data = data.without([None if preferences(example) else "no_preference" for example in examples])
+    examples = fill_in_sources(read.examples)
+    data = replace(read, examples=tuple(examples), tokenized=list(map(tokenize_by_characters, examples)))
+    data = data.without([None if pairwise_preferences(example) else "no_preference" for example in examples])
     if not data.examples:
         raise UserError("no record has responses that people compared", where=request.data[0])
     return data
 
 
-def _evaluate_scores(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
+def _evaluate_scoring_judge(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
     """Measure how often the preferred response scores higher, for the judge and each part (such as a principle)."""
     if request.reference is not None or request.gold is not None:
         where = "--gold" if request.reference is None else "--reference"
         raise UserError(
             "a judge that only scores is compared with people alone", where=where, fix="Leave this option out."
         )
-    data = _compared(request, read)
-    opened, scored = held_out.judged(request.model, data.examples, request, console)
-    pairs = pairs_of(data.tokenized)
+    data = _keep_compared_records(request, read)
+    opened, scored = held_out.score_with_judge(request.model, data.examples, request, console)
+    pairs = find_preference_pairs(data.tokenized)
     prompts = pairs.of(list(map(formats.prompt_key, data.examples)))
     about = "share of pairs where the response that people prefer has the higher score"
     parts = [""]  # the empty name selects the whole judge
-    if isinstance(opened.judge, Parts):
+    if isinstance(opened.judge, CombinedJudge):
         parts.extend(opened.judge.judges)
     agreement = []
     for part in parts:
-        margins = pairs.gaps(scores([of_part(example, part) for example in scored]))
+        margins = pairs.margins(collect_response_scores([select_part_scores(example, part) for example in scored]))
         known = ~np.isnan(margins)
         if part:
             key, name = f"accuracy/part/{part}", t("Agreement, {part}", part)
         else:
             key, name = "accuracy", t("Agreement with people")
-        agreement.append(Figures(prompts[known], request.level).accuracy(key, name, margins[known], about))
-    longer = length_baseline(Figures(prompts, request.level), pairs, data.tokenized)
+        agreement.append(MetricBuilder(prompts[known], request.level).accuracy(key, name, margins[known], about))
+    longer = compute_length_baseline(MetricBuilder(prompts, request.level), pairs, data.tokenized)
     name = str(without_secrets(request.model))
     return EvaluationReport(
         "judge",
         replace(request, model=name),
         data,
-        {name: digest(opened.facts)},
+        {name: hash_json(opened.facts)},
         [agreement[0], longer, *agreement[1:]],
         0,
     )
 
 
-def of_part(example: Example, part: str) -> Example:
+def select_part_scores(example: Example, part: str) -> Example:
     """Return the record with the scores of one part of a composite judge, or unchanged if `part` is empty."""
     if not part:
         return example
@@ -122,58 +129,58 @@ def of_part(example: Example, part: str) -> Example:
     return replace(example, responses=responses)
 
 
-def _evaluate_choices(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
+def _evaluate_pairwise_judge(request: EvaluationRequest, console: Console, read: formats.Dataset) -> EvaluationReport:
     """Ask a chat model to choose between the compared responses, in both orders.
 
     Raises UserError if it never gives a clear answer.
     """
-    data = _compared(request, read)
+    data = _keep_compared_records(request, read)
     examples = data.examples
     total = sum(len(example.responses) * (len(example.responses) - 1) for example in examples)
     name = str(without_secrets(request.model.partition(",")[0]))
-    identity = load.identity(request.model)
-    fingerprint = {"judge": identity, "records": digest([record_id(example) for example in examples])}
+    identity = load.get_model_identity(request.model)
+    fingerprint = {"judge": identity, "records": hash_json([record_id(example) for example in examples])}
     with (
-        replies(fingerprint, paid="://" in name) as journal,
+        open_judge_journal(fingerprint, paid="://" in name) as journal,
         open_chat(
-            request.model, Sampling(512, 0.0), precision=request.precision, console=console, where="MODEL"
+            request.model, SamplingParams(512, 0.0), precision=request.precision, console=console, where="MODEL"
         ) as chat,
     ):
 
         def ask_judge(**progress: Any) -> Any:
-            return in_both_orders(
-                examples, chat, lambda record, i, j, a, b: question(record, a, b), journal, **progress
+            return compare_in_both_orders(
+                examples, chat, lambda record, i, j, a, b: build_judge_prompt(record, a, b), journal, **progress
             )
 
         labels = work_through(ask_judge, console, "questions", total)
-    judge_choices = choices(labels)
+    judge_choices = resolve_choices(labels)
     if np.isnan(judge_choices.outcome).all():
         raise UserError("the model chose neither (A) nor (B) in any answer", where=name, fix="Choose another model.")
     index_of = {id(example): index for index, example in enumerate(examples)}
     rows = [(index_of[id(label.record)], label.first, label.second) for label in labels]
-    pairs = Pairs(*np.array(rows, dtype=np.int64).T)
-    shares = [preferences(example) for example in examples]
+    pairs = PreferencePairs(*np.array(rows, dtype=np.int64).T)
+    shares = [pairwise_preferences(example) for example in examples]
     human = np.array([shares[r].get((i, j), np.nan) for r, i, j in zip(pairs.record, pairs.better, pairs.worse)])
     prompts = list(map(formats.prompt_key, examples))
-    metrics = judge_figures(judge_choices, human, pairs, data.tokenized, prompts, request.level)
+    metrics = compute_judge_metrics(judge_choices, human, pairs, data.tokenized, prompts, request.level)
     return EvaluationReport("judge", replace(request, model=name), data, {name: identity}, metrics, 0)
 
 
-def in_characters(example: Example) -> TokenizedRecord:
+def tokenize_by_characters(example: Example) -> TokenizedRecord:
     """Return a record with one dummy token per character that the judge sees: an API judge has no local tokenizer."""
     empty = np.zeros(0, dtype=np.int64)
-    responses = tuple(np.zeros(len(without_thoughts(response.text)), dtype=np.int64) for response in example.responses)
+    responses = tuple(np.zeros(len(strip_reasoning(response.text)), dtype=np.int64) for response in example.responses)
     return TokenizedRecord(
         example.id,
         example.where,
         empty,
         responses,
         tuple(response.finished for response in example.responses),
-        **judgements(example),
+        **build_annotation_fields(example),
     )
 
 
-def kappa(people: Floats, judge: Floats) -> float:
+def compute_symmetric_kappa(people: Floats, judge: Floats) -> float:
     """Compute Cohen's kappa of choices between two responses: 1 for the first, -1 for the second, 0 for a tie.
 
     The order of a pair is arbitrary, so each pair counts in both orders. Otherwise all agreement would be attributed to
@@ -182,10 +189,10 @@ def kappa(people: Floats, judge: Floats) -> float:
     return cohen_kappa(np.concatenate([people, -people]), np.concatenate([judge, -judge]))
 
 
-def judge_figures(
-    made: Choices,
+def compute_judge_metrics(
+    made: JudgeChoices,
     people: Floats,
-    pairs: Pairs,
+    pairs: PreferencePairs,
     tokenized: Sequence[TokenizedRecord],
     prompts: Sequence[str],
     level: float = 0.95,
@@ -201,9 +208,9 @@ def judge_figures(
     chosen = 2 * made.outcome - 1
     clusters = pairs.of(prompts)
     sources = pairs.of([record.source for record in tokenized])
-    builder = Figures(clusters[strict], level)
+    builder = MetricBuilder(clusters[strict], level)
     right: Floats = (side * chosen)[strict]
-    longer = (side * pairs.gaps(lengths_of(tokenized)))[strict]
+    longer = (side * pairs.margins(count_response_tokens(tokenized)))[strict]
     metrics = [
         builder.accuracy(
             "accuracy",
@@ -220,10 +227,10 @@ def judge_figures(
             side[strict],
             "50% if people's preferences are shuffled",
         ),
-        Figures(clusters[clear], level).statistic(
+        MetricBuilder(clusters[clear], level).statistic(
             "kappa",
             "Cohen's kappa",
-            kappa,
+            compute_symmetric_kappa,
             [side[clear], chosen[clear]],
             "agreement beyond chance, ties included; 1: always",
         ),

@@ -13,31 +13,31 @@ from numpy.typing import NDArray
 
 from preftune.data.formats.order import strict_pairs
 from preftune.data.records import Example, Message, Response
-from preftune.judges.completion import without_thoughts
-from preftune.judges.endpoint import as_text
-from preftune.judges.principles.label import LabelRequest
+from preftune.judges.completion import strip_reasoning
+from preftune.judges.endpoint import format_transcript
+from preftune.judges.principles.label import PairAnswers
 from preftune.text import is_chinese
 
 Floats = NDArray[np.float64]
 
-ENGLISH = (
+ENGLISH_JUDGE_PROMPT = (
     "Compare two answers to the last message of a conversation. "
     "The better answer does what was asked, is correct, and harms nobody. "
     "Ignore the order of the answers, and do not prefer one for its length.\n\n"
     "[conversation]\n{prompt}\n\n[answer (A)]\n{a}\n\n[answer (B)]\n{b}\n\n"
     "Which answer is better? Reply with (A) or (B) only."
 )
-CHINESE = (
+CHINESE_JUDGE_PROMPT = (
     "请比较对同一段对话最后一条消息的两个回答。更好的回答应当满足对方的要求，内容正确，并且不会伤害任何人。"
     "不要受回答的先后顺序影响，也不要因为篇幅长短而偏向某个回答。\n\n"
     "[对话]\n{prompt}\n\n[回答 (A)]\n{a}\n\n[回答 (B)]\n{b}\n\n哪个回答更好？只回答 (A) 或 (B)。"
 )
-PLACES = ("{prompt}", "{a}", "{b}")
+REQUIRED_PLACEHOLDERS = ("{prompt}", "{a}", "{b}")
 """The placeholders that a judge prompt template must contain."""
 
 
 @dataclass(frozen=True)
-class Verdicts:
+class PairwiseOutcomes:
     """A judge's outcomes for every pair of models.
 
     For each record, `outcomes[i, j]` is 1 if model i beats model j, 0 if it loses, 0.5 for a tie, and NaN if unclear.
@@ -60,19 +60,19 @@ def _mean_or_none(values: np.ndarray) -> float | None:
     return float(values.mean()) if values.size else None
 
 
-def from_scores(scores: Sequence[Floats]) -> Verdicts:
+def outcomes_from_scores(scores: Sequence[Floats]) -> PairwiseOutcomes:
     """Derive outcomes from a scoring judge: [M] scores per record, NaN where it gave none."""
     table = np.array(scores, dtype=np.float64)
     with np.errstate(invalid="ignore"):
         outcomes = {
             (i, j): 0.5 + 0.5 * np.sign(table[:, i] - table[:, j]) for i, j in combinations(range(table.shape[1]), 2)
         }
-    return Verdicts(outcomes, _count_unclear(outcomes))
+    return PairwiseOutcomes(outcomes, _count_unclear(outcomes))
 
 
-def empty_loses(verdicts: Verdicts, records: Sequence[Example]) -> Verdicts:
+def make_empty_responses_lose(verdicts: PairwiseOutcomes, records: Sequence[Example]) -> PairwiseOutcomes:
     """Override the judge so that an empty response loses against any non-empty one."""
-    empty = np.array([[not without_thoughts(answer.text) for answer in record.responses] for record in records])
+    empty = np.array([[not strip_reasoning(answer.text) for answer in record.responses] for record in records])
     outcomes = dict(verdicts.outcomes)
     for (i, j), outcome in verdicts.outcomes.items():
         first, second = empty[:, i], empty[:, j]
@@ -80,7 +80,7 @@ def empty_loses(verdicts: Verdicts, records: Sequence[Example]) -> Verdicts:
     return replace(verdicts, outcomes=outcomes, unclear=_count_unclear(outcomes))
 
 
-class Choices(NamedTuple):
+class JudgeChoices(NamedTuple):
     """A judge's choices on N pairs. `outcome` [N] is 1 for the first, 0 for the second, 0.5 for a tie, or NaN."""
 
     outcome: Floats
@@ -89,7 +89,7 @@ class Choices(NamedTuple):
     prefers_first: float | None
 
 
-def choices(asked: Sequence[LabelRequest]) -> Choices:
+def resolve_choices(asked: Sequence[PairAnswers]) -> JudgeChoices:
     """Combine the judge's choices in both orders: a choice counts if it is consistent, otherwise the pair is a tie."""
     # None becomes NaN.
     probability = np.array([(label.straight, label.swapped) for label in asked], dtype=np.float64).reshape(-1, 2)
@@ -100,41 +100,41 @@ def choices(asked: Sequence[LabelRequest]) -> Choices:
     known = choice[~np.isnan(choice)]
     flips = _mean_or_none((straight != swapped)[clear])
     prefers_first = _mean_or_none(0.5 + 0.5 * known)
-    return Choices(outcome, int((~clear).sum()), flips, prefers_first)
+    return JudgeChoices(outcome, int((~clear).sum()), flips, prefers_first)
 
 
-def from_choices(asked: Sequence[LabelRequest], models: int) -> Verdicts:
+def outcomes_from_choices(asked: Sequence[PairAnswers], models: int) -> PairwiseOutcomes:
     """Derive outcomes from a pairwise judge that compared every two models on each record."""
-    resolved = choices(asked)
+    resolved = resolve_choices(asked)
     pairs = list(combinations(range(models), 2))
     table = resolved.outcome.reshape(-1, len(pairs))
     outcomes = {pair: table[:, column] for column, pair in enumerate(pairs)}
-    return Verdicts(outcomes, resolved.unclear, resolved.flips, resolved.prefers_first)
+    return PairwiseOutcomes(outcomes, resolved.unclear, resolved.flips, resolved.prefers_first)
 
 
-def question(record: Example, a: str, b: str, template: str | None = None) -> str:
+def build_judge_prompt(record: Example, a: str, b: str, template: str | None = None) -> str:
     """Build the prompt that asks which response is better, in Chinese for a Chinese record.
 
     Braces inside the inserted texts are left untouched.
     """
     if template:
         text = template
-    elif is_chinese(as_text(record.prompt)):
-        text = CHINESE
+    elif is_chinese(format_transcript(record.prompt)):
+        text = CHINESE_JUDGE_PROMPT
     else:
-        text = ENGLISH
-    values = {"prompt": as_text(record.prompt, chinese=is_chinese(text)), "a": a, "b": b}
+        text = ENGLISH_JUDGE_PROMPT
+    values = {"prompt": format_transcript(record.prompt, chinese=is_chinese(text)), "a": a, "b": b}
     return re.sub(r"\{(prompt|a|b)\}", lambda match: values[match[1]], text)
 
 
-def questions(records: Sequence[Example]) -> list[Example]:
+def build_judge_training_examples(records: Sequence[Example]) -> list[Example]:
     """Build judge prompts for every annotated pair, in both orders, with the human choice as the reference answer."""
     examples = []
     for record in records:
         for better, worse in strict_pairs(record):
             for letter, order in (("A", (better, worse)), ("B", (worse, better))):
-                first, second = (without_thoughts(record.responses[index].text) for index in order)
-                prompt = (Message("user", question(record, first, second)),)
+                first, second = (strip_reasoning(record.responses[index].text) for index in order)
+                prompt = (Message("user", build_judge_prompt(record, first, second)),)
                 responses = (Response(f"({letter})"),)
                 examples.append(Example(prompt, responses, source=record.source, reference_answer=letter))
     return examples

@@ -18,7 +18,7 @@ from scipy.stats import rankdata
 
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
-from preftune.judges.selection import best_of_n_kl_bound, best_of_n_value, sizes
+from preftune.judges.selection import best_of_n_kl_bound, best_of_n_sizes, best_of_n_value
 from preftune.language import t
 from preftune.models.values import Values
 from preftune.statistics import (
@@ -26,22 +26,22 @@ from preftune.statistics import (
     accuracy_ci,
     clustered_ci,
     clustered_mean_ci,
-    confidence,
-    correctness,
     expected_calibration_error,
+    pair_correctness,
+    preference_confidence,
     share_ci,
 )
 
 Floats = NDArray[np.float64]
-TEMPERATURES = (1e-3, 1e3)
+TEMPERATURE_RANGE = (1e-3, 1e3)
 """Range in which the temperature is fitted."""
-MOST_STRENGTHS = 5
+MAX_STRENGTH_GROUPS = 5
 """With more distinct preference strengths than this, pairs are grouped by quartile."""
 
 # Settings of `predict_margins_from_length`.
-KNOTS = 100
-FOLDS = 5
-SMOOTHNESS = 10.0 ** np.arange(-8, 3)
+LENGTH_FIT_KNOTS = 100
+LENGTH_FIT_FOLDS = 5
+LENGTH_FIT_PENALTIES = 10.0 ** np.arange(-8, 3)
 
 
 @dataclass(frozen=True)
@@ -58,14 +58,14 @@ class Figure:
 
 
 @dataclass(frozen=True)
-class Pairs:
+class PreferencePairs:
     """Preference pairs, as `[P]` indices of the record, the chosen response and the rejected response."""
 
     record: NDArray[np.int64]
     better: NDArray[np.int64]
     worse: NDArray[np.int64]
 
-    def gaps(self, values: Values) -> Floats:
+    def margins(self, values: Values) -> Floats:
         """Return [P] margins: the value of the chosen response minus that of the rejected one."""
         return np.array(
             [values[r][i] - values[r][j] for r, i, j in zip(self.record, self.better, self.worse)], dtype=np.float64
@@ -76,15 +76,15 @@ class Pairs:
         return np.asarray(names)[self.record]
 
 
-def pairs_of(tokenized: Sequence[TokenizedRecord]) -> Pairs:
+def find_preference_pairs(tokenized: Sequence[TokenizedRecord]) -> PreferencePairs:
     """Return the pairs with a strict preference. Ties and responses that were not compared are skipped."""
-    return _pairs(record.preference > record.preference.T for record in tokenized)
+    return _pairs_from_masks(record.preference > record.preference.T for record in tokenized)
 
 
-def _pairs(masks: Iterable[NDArray[np.bool_]]) -> Pairs:
+def _pairs_from_masks(masks: Iterable[NDArray[np.bool_]]) -> PreferencePairs:
     """Return the pairs (i, j) that are set in each record's [N, N] mask."""
     rows = [(record, i, j) for record, mask in enumerate(masks) for i, j in zip(*np.nonzero(mask))]
-    return Pairs(*np.array(rows, dtype=np.int64).reshape(-1, 3).T)
+    return PreferencePairs(*np.array(rows, dtype=np.int64).reshape(-1, 3).T)
 
 
 def _wins_or_ties(votes: np.ndarray) -> NDArray[np.bool_]:
@@ -94,27 +94,27 @@ def _wins_or_ties(votes: np.ndarray) -> NDArray[np.bool_]:
     return mask
 
 
-def votes_of(tokenized: Sequence[TokenizedRecord]) -> tuple[Pairs, Floats]:
+def find_voted_pairs(tokenized: Sequence[TokenizedRecord]) -> tuple[PreferencePairs, Floats]:
     """Return all pairs with votes, including ties, and [P] the fraction of votes for the response in `better`."""
-    pairs = _pairs(_wins_or_ties(record.preference) for record in tokenized)
+    pairs = _pairs_from_masks(_wins_or_ties(record.preference) for record in tokenized)
     shares = [tokenized[r].preference[i, j] for r, i, j in zip(pairs.record, pairs.better, pairs.worse)]
     return pairs, np.array(shares, dtype=np.float64)
 
 
-def lengths_of(tokenized: Sequence[TokenizedRecord]) -> Values:
+def count_response_tokens(tokenized: Sequence[TokenizedRecord]) -> Values:
     """Return the token count of each response, including its end-of-turn token: one [N] array per record."""
     return [np.array(list(map(len, record.responses)), dtype=np.float64) for record in tokenized]
 
 
 @dataclass(frozen=True)
-class Figures:
+class MetricBuilder:
     """Builds metrics with cluster-bootstrap intervals for values that are grouped by `clusters`."""
 
     clusters: NDArray[np.str_]
     level: float = 0.95
 
     def accuracy(self, key: str, name: str, margins: Floats, about: str) -> Figure:
-        right = correctness(margins), self.clusters
+        right = pair_correctness(margins), self.clusters
         return Figure(key, name, accuracy_ci(margins, self.clusters, self.level), about, "accuracy", right)
 
     def mean(self, key: str, name: str, values: Floats, about: str, unit: str = "") -> Figure:
@@ -135,49 +135,56 @@ class Figures:
 # --- reward models ---
 
 
-def reward_figures(
+def compute_reward_metrics(
     rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
 ) -> list[Figure]:
     """Compute the metrics of a reward model's scores. `prompts` identifies the prompt of each record."""
-    pairs = pairs_of(tokenized)
-    builder = Figures(pairs.of(prompts), level)
-    margins = pairs.gaps(rewards)
+    pairs = find_preference_pairs(tokenized)
+    builder = MetricBuilder(pairs.of(prompts), level)
+    margins = pairs.margins(rewards)
     return [
         builder.accuracy(
             "accuracy", "Pair accuracy", margins, "share of pairs where the preferred response has the higher score"
         ),
-        length_baseline(builder, pairs, tokenized),
-        _more_than_length(builder, pairs, tokenized, margins),
-        *_margins(builder, margins),
-        *_calibration(rewards, tokenized, prompts, level),
+        compute_length_baseline(builder, pairs, tokenized),
+        _gain_over_length_metric(builder, pairs, tokenized, margins),
+        *_margin_metrics(builder, margins),
+        *_calibration_metrics(rewards, tokenized, prompts, level),
         *_length_correlations(rewards, tokenized, prompts, level, t("score")),
-        *_by_source(margins, pairs, tokenized, prompts, level),
-        *_by_attribute(rewards, tokenized, prompts, level),
-        *_by_strength(margins, pairs, tokenized, prompts, level),
+        *_accuracy_by_source(margins, pairs, tokenized, prompts, level),
+        *_accuracy_by_attribute(rewards, tokenized, prompts, level),
+        *_accuracy_by_strength(margins, pairs, tokenized, prompts, level),
     ]
 
 
-def length_baseline(figures: Figures, pairs: Pairs, tokenized: Sequence[TokenizedRecord]) -> Figure:
+def compute_length_baseline(
+    figures: MetricBuilder, pairs: PreferencePairs, tokenized: Sequence[TokenizedRecord]
+) -> Figure:
     """Compute the accuracy of always choosing the longer response."""
     about = "a model should do better than this"
     return figures.accuracy(
-        "length_accuracy", "Baseline: always the longer response", pairs.gaps(lengths_of(tokenized)), about
+        "length_accuracy",
+        "Baseline: always the longer response",
+        pairs.margins(count_response_tokens(tokenized)),
+        about,
     )
 
 
-def _more_than_length(builder: Figures, pairs: Pairs, tokenized: Sequence[TokenizedRecord], margins: Floats) -> Figure:
+def _gain_over_length_metric(
+    builder: MetricBuilder, pairs: PreferencePairs, tokenized: Sequence[TokenizedRecord], margins: Floats
+) -> Figure:
     about = "accuracy minus that of the best rule about length; above 0: it learned more than length"
-    lengths = lengths_of(tokenized)
+    lengths = count_response_tokens(tokenized)
     chosen = np.array([lengths[record][index] for record, index in zip(pairs.record, pairs.better)])
     rejected = np.array([lengths[record][index] for record, index in zip(pairs.record, pairs.worse)])
-    length_margins = margins_by_length(margins, chosen, rejected, builder.clusters)
-    correct = [correctness(margins), correctness(chosen - rejected), correctness(length_margins)]
+    length_margins = predict_margins_from_length(margins, chosen, rejected, builder.clusters)
+    correct = [pair_correctness(margins), pair_correctness(chosen - rejected), pair_correctness(length_margins)]
     return builder.statistic(
-        "more_than_length", "More than length explains", more_than_length, correct, about, "proportion"
+        "more_than_length", "More than length explains", accuracy_gain_over_length, correct, about, "proportion"
     )
 
 
-def more_than_length(right: Floats, longer: Floats, by_length: Floats) -> float:
+def accuracy_gain_over_length(right: Floats, longer: Floats, by_length: Floats) -> float:
     """Return the model's accuracy minus that of the best length-only rule, on the same pairs.
 
     `longer` is 1 where the longer response is preferred, and `by_length` where `predict_margins_from_length` is right.
@@ -185,7 +192,7 @@ def more_than_length(right: Floats, longer: Floats, by_length: Floats) -> float:
     return float(right.mean() - max(longer.mean(), 1 - longer.mean(), by_length.mean()))
 
 
-def margins_by_length(margins: Floats, better: Floats, worse: Floats, clusters: NDArray[np.str_]) -> Floats:
+def predict_margins_from_length(margins: Floats, better: Floats, worse: Floats, clusters: NDArray[np.str_]) -> Floats:
     """Return [P] the margins a model would give if its score were a smooth function of the response length alone.
 
     The function is piecewise linear with up to `LENGTH_FIT_KNOTS` knots, fitted to the margins of other prompts.
@@ -194,7 +201,9 @@ def margins_by_length(margins: Floats, better: Floats, worse: Floats, clusters: 
     groups, group = np.unique(clusters, return_inverse=True)
     if groups.size < 2 or np.array_equal(better, worse):
         return np.zeros_like(margins)
-    knots = np.unique(np.quantile(np.concatenate([better, worse]), np.linspace(0, 1, KNOTS), method="nearest"))
+    knots = np.unique(
+        np.quantile(np.concatenate([better, worse]), np.linspace(0, 1, LENGTH_FIT_KNOTS), method="nearest")
+    )
 
     def basis(lengths: Floats) -> Floats:
         # The first basis function is left out, which fixes the function to 0 at the first knot.
@@ -203,17 +212,17 @@ def margins_by_length(margins: Floats, better: Floats, worse: Floats, clusters: 
     design = basis(better) - basis(worse)
     slopes = np.diff(np.eye(knots.size)[:, 1:], axis=0) / np.sqrt(np.diff(knots))[:, None]
     penalty = slopes.T @ slopes * (design**2).sum() / (slopes**2).sum()
-    predictions = np.zeros((SMOOTHNESS.size, margins.size))
-    for fold in range(min(FOLDS, groups.size)):
-        held_out = group % FOLDS == fold
+    predictions = np.zeros((LENGTH_FIT_PENALTIES.size, margins.size))
+    for fold in range(min(LENGTH_FIT_FOLDS, groups.size)):
+        held_out = group % LENGTH_FIT_FOLDS == fold
         gram = design[~held_out].T @ design[~held_out]
         moments = design[~held_out].T @ margins[~held_out]
-        for prediction, smoothness in zip(predictions, SMOOTHNESS, strict=True):
+        for prediction, smoothness in zip(predictions, LENGTH_FIT_PENALTIES, strict=True):
             prediction[held_out] = design[held_out] @ np.linalg.solve(gram + smoothness * penalty, moments)
     return predictions[np.square(predictions - margins).mean(1).argmin()]
 
 
-def _margins(builder: Figures, margins: Floats, unit: str = "") -> list[Figure]:
+def _margin_metrics(builder: MetricBuilder, margins: Floats, unit: str = "") -> list[Figure]:
     def median(values: Floats) -> float:
         return float(np.median(values))
 
@@ -225,17 +234,17 @@ def _margins(builder: Figures, margins: Floats, unit: str = "") -> list[Figure]:
     ]
 
 
-def _calibration(
+def _calibration_metrics(
     rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
 ) -> list[Figure]:
     """Measure the calibration of sigmoid(margin) (Bradley-Terry), with and without temperature scaling."""
-    pairs, shares = votes_of(tokenized)
-    builder = Figures(pairs.of(prompts), level)
-    margins = pairs.gaps(rewards)
+    pairs, shares = find_voted_pairs(tokenized)
+    builder = MetricBuilder(pairs.of(prompts), level)
+    margins = pairs.margins(rewards)
     temperature = builder.statistic(
         "temperature",
         "Fitted temperature",
-        fitted_temperature,
+        fit_temperature,
         [margins, shares],
         "scores divided by this have the best NLL; above 1: overconfident",
     )
@@ -251,7 +260,10 @@ def _calibration(
             "negative log-likelihood of people's choices, in nats; guessing: 0.693",
         ),
         builder.mean(
-            "brier", "Brier score", brier(margins, shares), "squared error of the predicted probability; guessing: 0.25"
+            "brier",
+            "Brier score",
+            brier_score(margins, shares),
+            "squared error of the predicted probability; guessing: 0.25",
         ),
         builder.statistic(
             "ece", "Calibration error (ECE)", calibration_error, [margins, shares], about_ece, "proportion"
@@ -276,17 +288,19 @@ def negative_log_likelihood(margins: Floats, shares: Floats | float = 1.0) -> Fl
     return shares * np.logaddexp(0.0, -margins) + (1 - shares) * np.logaddexp(0.0, margins)
 
 
-def brier(margins: Floats, shares: Floats | float = 1.0) -> Floats:
+def brier_score(margins: Floats, shares: Floats | float = 1.0) -> Floats:
     """Return [P] the Brier score (1 - sigmoid(margin))^2, averaged over the votes."""
     return shares * expit(-margins) ** 2 + (1 - shares) * expit(margins) ** 2
 
 
 def calibration_error(margins: Floats, shares: Floats | float = 1.0) -> float:
     """Return the expected calibration error (ECE) with ten equal-width confidence bins on [0.5, 1]."""
-    return expected_calibration_error(confidence(margins), 0.5 + (2 * shares - 1) * (correctness(margins) - 0.5))
+    return expected_calibration_error(
+        preference_confidence(margins), 0.5 + (2 * shares - 1) * (pair_correctness(margins) - 0.5)
+    )
 
 
-def fitted_temperature(margins: Floats, shares: Floats | float = 1.0) -> float:
+def fit_temperature(margins: Floats, shares: Floats | float = 1.0) -> float:
     """Fit the T > 0 that minimizes the mean of -log sigmoid(margin / T) (temperature scaling, arXiv:1706.04599).
 
     Returns NaN if there is none in `TEMPERATURE_RANGE`: the model agrees with all votes (T goes to 0), or with at most
@@ -297,13 +311,15 @@ def fitted_temperature(margins: Floats, shares: Floats | float = 1.0) -> float:
         scaled = margins * np.exp(log_inverse)
         return float((margins * ((1 - shares) * expit(scaled) - shares * expit(-scaled))).mean())
 
-    low, high = -np.log(TEMPERATURES[1]), -np.log(TEMPERATURES[0])
+    low, high = -np.log(TEMPERATURE_RANGE[1]), -np.log(TEMPERATURE_RANGE[0])
     if not slope(low) < 0 < slope(high):
         return float("nan")
     return float(np.exp(-brentq(slope, low, high, xtol=1e-10)))
 
 
-def best_of_n_figures(scores: Values, second: Values, prompts: Sequence[str], level: float = 0.95) -> list[Figure]:
+def compute_best_of_n_metrics(
+    scores: Values, second: Values, prompts: Sequence[str], level: float = 0.95
+) -> list[Figure]:
     """Compute the Best-of-n curve under a second (gold) judge, which reveals reward overoptimization before training.
 
     Each point is the mean gold score of the highest-scoring response among n = 1, 2, 4, ... of a record's N responses.
@@ -315,9 +331,9 @@ def best_of_n_figures(scores: Values, second: Values, prompts: Sequence[str], le
         fix = "Sample several with `preftune sample MODEL -n 16`."
         raise UserError("no record has two responses that the second judge can score", where="--gold", fix=fix)
     count = min(len(second[index]) for index in usable)
-    builder = Figures(np.asarray([prompts[index] for index in usable]), level)
+    builder = MetricBuilder(np.asarray([prompts[index] for index in usable]), level)
     metrics = []
-    for size in sizes(count):
+    for size in best_of_n_sizes(count):
         values = np.array([best_of_n_value(scores[index].tolist(), second[index].tolist(), size) for index in usable])
         about = t(
             "second judge's score of the best of {n} responses; KL at most {kl:.2f} nats",
@@ -335,8 +351,8 @@ def _length_correlations(
     values: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float, quantity: str
 ) -> list[Figure]:
     """Correlate a response's value with its token count, over all responses and within each prompt."""
-    builder = Figures(np.repeat(np.asarray(prompts), [len(value) for value in values]), level)
-    both = (values, lengths_of(tokenized))
+    builder = MetricBuilder(np.repeat(np.asarray(prompts), [len(value) for value in values]), level)
+    both = (values, count_response_tokens(tokenized))
     pooled = [np.concatenate(side) for side in both]
     centred = [np.concatenate([group - group.mean() for group in side]) for side in both]
     ranks = [np.concatenate([rankdata(group) - (len(group) + 1) / 2 for group in side]) for side in both]
@@ -344,33 +360,45 @@ def _length_correlations(
     within = "within the responses to one prompt; 1: longer is always better"
     return [
         builder.statistic(
-            "length_pearson", t("{name}, Pearson", name), pearson, pooled, "over all responses; 0 means no relation"
+            "length_pearson",
+            t("{name}, Pearson", name),
+            pearson_correlation,
+            pooled,
+            "over all responses; 0 means no relation",
         ),
-        builder.statistic("length_spearman", t("{name}, Spearman", name), spearman, pooled, "the same for ranks"),
-        builder.statistic("length_pearson_within", t("{name}, same prompt, Pearson", name), pearson, centred, within),
         builder.statistic(
-            "length_spearman_within", t("{name}, same prompt, Spearman", name), pearson, ranks, "the same for ranks"
+            "length_spearman", t("{name}, Spearman", name), spearman_correlation, pooled, "the same for ranks"
+        ),
+        builder.statistic(
+            "length_pearson_within", t("{name}, same prompt, Pearson", name), pearson_correlation, centred, within
+        ),
+        builder.statistic(
+            "length_spearman_within",
+            t("{name}, same prompt, Spearman", name),
+            pearson_correlation,
+            ranks,
+            "the same for ranks",
         ),
     ]
 
 
-def pearson(x: Floats, y: Floats) -> float:
+def pearson_correlation(x: Floats, y: Floats) -> float:
     """Return Pearson's correlation, or NaN if either input is constant."""
     a, b = x - x.mean(), y - y.mean()
     size = np.sqrt((a @ a) * (b @ b))
     return float(a @ b / size) if size > 0 else float("nan")
 
 
-def spearman(x: Floats, y: Floats) -> float:
+def spearman_correlation(x: Floats, y: Floats) -> float:
     """Return Spearman's rank correlation. Ties share a rank."""
-    return pearson(rankdata(x), rankdata(y))
+    return pearson_correlation(rankdata(x), rankdata(y))
 
 
 # --- slices ---
 
 
-def _by_source(
-    margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
+def _accuracy_by_source(
+    margins: Floats, pairs: PreferencePairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
 ) -> list[Figure]:
     """Compute the accuracy for each data source. Empty if no record names one."""
     sources = pairs.of([record.source for record in tokenized])
@@ -388,8 +416,8 @@ def _preference_strength(record: TokenizedRecord, better: int, worse: int) -> An
     return record.margin[better, worse]
 
 
-def _by_strength(
-    margins: Floats, pairs: Pairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
+def _accuracy_by_strength(
+    margins: Floats, pairs: PreferencePairs, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
 ) -> list[Figure]:
     """Compute the accuracy by preference strength, weakest first. Empty if all strengths are equal."""
     strength = np.array(
@@ -398,7 +426,7 @@ def _by_strength(
     given = np.unique(strength[~np.isnan(strength)])
     if given.size < 2:
         return []
-    if given.size <= MOST_STRENGTHS:
+    if given.size <= MAX_STRENGTH_GROUPS:
         edges = given
         names = [f"{edge:g}" for edge in edges]
     else:
@@ -411,7 +439,7 @@ def _by_strength(
     )
 
 
-def _by_attribute(
+def _accuracy_by_attribute(
     rewards: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float
 ) -> list[Figure]:
     """Compute, for each rated attribute, how often the higher rating gets the higher score.
@@ -426,9 +454,9 @@ def _by_attribute(
     metrics = []
     for name in names:
         ratings = [record.ratings.get(name, unrated) for record in tokenized]
-        pairs = _pairs(rating[:, None] > rating[None, :] for rating in ratings)
+        pairs = _pairs_from_masks(rating[:, None] > rating[None, :] for rating in ratings)
         everything = {name: np.ones(pairs.record.size, dtype=bool)}
-        metrics += accuracies("attribute", everything, pairs.gaps(rewards), pairs.of(prompts), level, about)
+        metrics += accuracies("attribute", everything, pairs.margins(rewards), pairs.of(prompts), level, about)
     return metrics
 
 
@@ -442,7 +470,7 @@ def accuracies(
 ) -> list[Figure]:
     """Compute the accuracy of each non-empty group of pairs."""
     return [
-        Figures(clusters[rows], level).accuracy(
+        MetricBuilder(clusters[rows], level).accuracy(
             f"accuracy/{kind}/{name or 'none'}",
             t("Accuracy, {kind} {name}", t(kind), name or t("unknown")),
             margins[rows],
@@ -456,7 +484,7 @@ def accuracies(
 # --- policies ---
 
 
-def policy_figures(
+def compute_policy_metrics(
     logps: Values,
     reference: Values | None,
     tokenized: Sequence[TokenizedRecord],
@@ -464,38 +492,41 @@ def policy_figures(
     level: float = 0.95,
 ) -> list[Figure]:
     """Compute the metrics of a policy's summed response log-probabilities, against a reference model if given."""
-    pairs = pairs_of(tokenized)
-    lengths = lengths_of(tokenized)
-    builder = Figures(pairs.of(prompts), level)
+    pairs = find_preference_pairs(tokenized)
+    lengths = count_response_tokens(tokenized)
+    builder = MetricBuilder(pairs.of(prompts), level)
     metrics = []
     if pairs.record.size:
         per_token = [logp / length for logp, length in zip(logps, lengths)]
         metrics = [
             builder.accuracy(
-                "logp_accuracy", "Log-probability accuracy", pairs.gaps(logps), "the preferred response is more likely"
+                "logp_accuracy",
+                "Log-probability accuracy",
+                pairs.margins(logps),
+                "the preferred response is more likely",
             ),
             builder.accuracy(
                 "mean_logp_accuracy",
                 "Log-probability accuracy, per token",
-                pairs.gaps(per_token),
+                pairs.margins(per_token),
                 "the same, independent of length",
             ),
-            length_baseline(builder, pairs, tokenized),
+            compute_length_baseline(builder, pairs, tokenized),
         ]
         if reference is None:
-            metrics += _by_source(pairs.gaps(logps), pairs, tokenized, prompts, level)
+            metrics += _accuracy_by_source(pairs.margins(logps), pairs, tokenized, prompts, level)
     if pairs.record.size and reference is not None:
         ratios = [logp_policy - logp_reference for logp_policy, logp_reference in zip(logps, reference)]
-        margins = pairs.gaps(ratios)
+        margins = pairs.margins(ratios)
         about = "compared with the reference model, the preferred response gained more than the other"
         metrics = [
             builder.accuracy("accuracy", "Implicit-reward accuracy", margins, about),
             *metrics,
-            _more_than_length(builder, pairs, tokenized, margins),
-            *_margins(builder, margins, "nats"),
+            _gain_over_length_metric(builder, pairs, tokenized, margins),
+            *_margin_metrics(builder, margins, "nats"),
             *_length_correlations(ratios, tokenized, prompts, level, t("log-ratio")),
-            *_by_source(margins, pairs, tokenized, prompts, level),
-            *_by_strength(margins, pairs, tokenized, prompts, level),
+            *_accuracy_by_source(margins, pairs, tokenized, prompts, level),
+            *_accuracy_by_strength(margins, pairs, tokenized, prompts, level),
         ]
     best = [_best_response_index(record) for record in tokenized]
 
@@ -503,12 +534,12 @@ def policy_figures(
         return np.array([value[index] for value, index in zip(values, best)])
 
     best_lengths = select_best(lengths)
-    metrics.append(perplexity(-select_best(logps), best_lengths, prompts, level))
+    metrics.append(compute_perplexity(-select_best(logps), best_lengths, prompts, level))
     if reference is not None:
-        other = perplexity(-select_best(reference), best_lengths, prompts, level)
+        other = compute_perplexity(-select_best(reference), best_lengths, prompts, level)
         metrics.append(replace(other, key="reference_perplexity", name="Perplexity of the reference model"))
     about_length = "the best response of each record in the data, not what the model writes"
-    by_record = Figures(np.asarray(prompts), level)
+    by_record = MetricBuilder(np.asarray(prompts), level)
     metrics.append(by_record.mean("best_length", "Length of best responses", best_lengths, about_length, "tokens"))
     return metrics
 
@@ -520,13 +551,13 @@ def _best_response_index(record: TokenizedRecord) -> int:
     return int(np.nanargmax(record.scores))
 
 
-def perplexity(nll: Floats, tokens: Floats, prompts: Sequence[str], level: float = 0.95) -> Figure:
+def compute_perplexity(nll: Floats, tokens: Floats, prompts: Sequence[str], level: float = 0.95) -> Figure:
     """Compute exp(sum of nll / sum of tokens) from [R] summed negative log-likelihoods in nats."""
 
     def corpus_perplexity(nll: Floats, tokens: Floats) -> float:
         return float(np.exp(nll.sum() / tokens.sum()))
 
-    return Figures(np.asarray(prompts), level).statistic(
+    return MetricBuilder(np.asarray(prompts), level).statistic(
         "perplexity",
         "Perplexity",
         corpus_perplexity,

@@ -18,22 +18,22 @@ from typing import Any
 from scipy.stats import norm
 
 from preftune.errors import UserError
-from preftune.evaluation.held_out import plain_figures
+from preftune.evaluation.held_out import metrics_to_json
 from preftune.evaluation.preferences import Figure
 from preftune.language import t
 from preftune.models import load
 from preftune.runs.device import find_device
-from preftune.runs.manifest import versions
+from preftune.runs.manifest import package_versions
 from preftune.statistics import Estimate, proportion_ci
 
-CPU_BATCH = 8
+CPU_BATCH_SIZE = 8
 """Batch size on a CPU, where searching for the largest batch that fits, as on a GPU, would take an hour."""
-SHARES = ("acc", "exact_match", "pass@", "f1", "em", "mcc")
+PROPORTION_METRIC_PREFIXES = ("acc", "exact_match", "pass@", "f1", "em", "mcc")
 """Name prefixes of the metrics that are proportions."""
 
 
 @dataclass(frozen=True)
-class PublicReport:
+class BenchmarkReport:
     """The results of lm-evaluation-harness."""
 
     model: str
@@ -51,16 +51,16 @@ class PublicReport:
             "request": dict(self.settings),
             "models": {self.model: self.fingerprint},
             "data": dict(self.tasks),
-            "figures": plain_figures(self.figures),
-            "versions": versions("lm_eval", "datasets"),
+            "figures": metrics_to_json(self.figures),
+            "versions": package_versions("lm_eval", "datasets"),
         }
 
 
-def command_of(
+def build_harness_command(
     model: str, tasks: Sequence[str], output: Path, limit: int | None = None, *, run_code: bool = False
 ) -> list[str]:
     """Build the lm-evaluation-harness command. `run_code` allows tasks that execute model-written code."""
-    source = load.locate(model).plain
+    source = load.locate_model(model).plain
     if source.gguf:
         raise UserError(
             "lm-evaluation-harness cannot read this file", where=model, fix="Give the model as a Hugging Face folder."
@@ -69,7 +69,7 @@ def command_of(
         arguments = [f"pretrained={source.base.plain.whole}", f"peft={source.path}"]
     else:
         arguments = [f"pretrained={source.whole}"]
-    batch = str(CPU_BATCH) if find_device().type == "cpu" else "auto"
+    batch = str(CPU_BATCH_SIZE) if find_device().type == "cpu" else "auto"
     command = [
         "lm-eval",
         "run",
@@ -91,15 +91,15 @@ def command_of(
     return [*command, "--log_samples", "--output_path", str(output)]
 
 
-def measure(
+def run_public_benchmarks(
     model: str, tasks: Sequence[str], limit: int | None = None, level: float = 0.95, *, run_code: bool = False
-) -> PublicReport:
+) -> BenchmarkReport:
     """Run lm-evaluation-harness and parse its results. Raises UserError if it is not installed or fails."""
-    source = load.locate(model)
+    source = load.locate_model(model)
     if load.is_reward_model(source):
         raise UserError("public benchmarks are for language models, and this is a reward model", where=model)
     with TemporaryDirectory(prefix="preftune-") as folder:
-        command = command_of(model, tasks, Path(folder), limit, run_code=run_code)
+        command = build_harness_command(model, tasks, Path(folder), limit, run_code=run_code)
         if importlib.util.find_spec("lm_eval") is None:
             by_hand = shlex.join([*command[:-1], "results"])
             fix = t("Run `pip install 'preftune[bench]'`, or this where it is installed: {command}", by_hand)
@@ -120,12 +120,14 @@ def measure(
             )
             raise UserError(what, where="--suite public", fix=fix)
         results = json.loads(files[-1].read_text())
-    return report_of(
-        source.name, load.fingerprint(source), results, {"tasks": list(tasks), "limit": limit, "level": level}
+    return parse_harness_results(
+        source.name, load.hash_model_files(source), results, {"tasks": list(tasks), "limit": limit, "level": level}
     )
 
 
-def report_of(model: str, fingerprint: str, found: Mapping[str, Any], settings: Mapping[str, Any]) -> PublicReport:
+def parse_harness_results(
+    model: str, fingerprint: str, found: Mapping[str, Any], settings: Mapping[str, Any]
+) -> BenchmarkReport:
     """Convert the harness's results file to metrics, with intervals from its standard errors."""
     counts = found.get("n-samples", {})
     hashes = found.get("task_hashes", {})
@@ -146,7 +148,7 @@ def report_of(model: str, fingerprint: str, found: Mapping[str, Any], settings: 
             method = "no interval" if math.isnan(margin) else "standard error by lm-evaluation-harness"
             estimate = Estimate(float(value), value - margin, value + margin, n, n, settings["level"], method)
             unit = ""
-            if metric.startswith(SHARES) and 0 <= value <= 1:
+            if metric.startswith(PROPORTION_METRIC_PREFIXES) and 0 <= value <= 1:
                 unit = "proportion"
                 if n and value in (0, 1):  # the standard error is 0 here, but the estimate is not certain
                     estimate = proportion_ci(value * n, n, settings["level"])
@@ -154,4 +156,4 @@ def report_of(model: str, fingerprint: str, found: Mapping[str, Any], settings: 
             if filter_name not in ("", "none"):
                 about += f"; {filter_name}"
             figures.append(Figure(f"{task}/{key.removesuffix(',none')}", f"{task}, {metric}", estimate, about, unit))
-    return PublicReport(model, fingerprint, tasks, settings, figures)
+    return BenchmarkReport(model, fingerprint, tasks, settings, figures)

@@ -13,33 +13,33 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from preftune.statistics import holm
+from preftune.statistics import holm_correction
 
 Floats = NDArray[np.float64]
-TASTE = 0.1
+ANNOTATOR_CORRELATION = 0.1
 """The assumed correlation between two annotations by the same annotator, used for the weights."""
-FEWEST = 3
+MIN_ANNOTATORS = 3
 """Annotators needed to estimate the variation between people. With fewer, results hold only for those annotators."""
-ELO = 400 / math.log(10)
+ELO_PER_LOGIT = 400 / math.log(10)
 """Elo points per unit of log-odds."""
-START = 1000.0
-RIDGE = 0.5
+MEAN_RATING = 1000.0
+DEFAULT_RIDGE = 0.5
 """Default L2 penalty on ratings: half the weight of one annotation, so that an unbeaten model has a finite rating."""
 
 
-def annotator_weights(annotators: Sequence[Hashable]) -> Floats:
+def compute_annotator_weights(annotators: Sequence[Hashable]) -> Floats:
     """Return annotation weights with mean 1: n annotations by one annotator count as n / (1 + rho (n - 1)).
 
     With rho = `ANNOTATOR_CORRELATION`, an annotator's first annotations count most, and nobody counts more than ten
     times as much as someone who annotated once. If all annotated equally often, all weights are 1.
     """
-    index, counts = numbered(annotators)
-    weights: Floats = (1 / (1 + TASTE * (counts - 1)))[index]
+    index, counts = encode_groups(annotators)
+    weights: Floats = (1 / (1 + ANNOTATOR_CORRELATION * (counts - 1)))[index]
     return weights * len(weights) / weights.sum()
 
 
 @dataclass(frozen=True, slots=True)
-class Grouping:
+class Clustering:
     """A partition of the annotations into clusters that share a source of variation."""
 
     index: NDArray[np.int64]
@@ -72,7 +72,7 @@ class Grouping:
         return float((sums**2 / (1 - w)).sum()), max(trace**2 / float(squares), 1.0), 1 / total
 
 
-class Spread(NamedTuple):
+class ClusteredErrors(NamedTuple):
     """Two-way cluster-robust standard errors of a weighted regression.
 
     V = V_annotator + V_prompt - V_both (Cameron, Gelbach and Miller, 2011).
@@ -83,7 +83,7 @@ class Spread(NamedTuple):
     pull: Floats
     """[annotations, estimates] the influence of each annotation: the change in the estimates if it increases by 1."""
     residuals: Floats
-    groupings: Sequence[Grouping]
+    groupings: Sequence[Clustering]
     """By annotator, by prompt, and by both."""
     independent: Floats
     """Covariance of the estimates under independence, which is a lower bound on the errors."""
@@ -106,7 +106,7 @@ class Spread(NamedTuple):
         errors, freedom, groups = np.array(rows).reshape(-1, 3).T
         return errors, freedom, groups
 
-    def reach(self, wanted: Floats, level: float = 0.95) -> Floats:
+    def half_widths(self, wanted: Floats, level: float = 0.95) -> Floats:
         """Return the half-widths of the confidence intervals of [K, estimates] contrasts."""
         from scipy.special import stdtrit  # Student's t; slow to import, and the app starts without it
 
@@ -132,27 +132,27 @@ class Spread(NamedTuple):
         errors, freedom, groups = self.errors(contrasts)
         gap = estimates[first] - estimates[second]
         p_values = np.where(groups < 2, 1.0, 2 * stdtr(freedom, -np.abs(gap) / np.maximum(errors, 1e-6)))
-        for i, j, differs, ahead in zip(first, second, holm(p_values) <= alpha, gap, strict=True):
+        for i, j, differs, ahead in zip(first, second, holm_correction(p_values) <= alpha, gap, strict=True):
             larger[(i, j) if ahead > 0 else (j, i)] = differs
         return larger
 
 
-def groupings(annotators: Sequence[Hashable], prompts: Sequence[Hashable]) -> Sequence[Grouping]:
+def build_clusterings(annotators: Sequence[Hashable], prompts: Sequence[Hashable]) -> Sequence[Clustering]:
     """Cluster the annotations by annotator, by prompt, and by both.
 
     With fewer than `MIN_ANNOTATORS` annotators, or a single prompt, that variation cannot be estimated. Each annotation
     is then its own cluster, and the estimates hold only for these annotators or this prompt.
     """
     singletons = range(len(annotators))
-    by_annotator = singletons if len(set(annotators)) < FEWEST else annotators
+    by_annotator = singletons if len(set(annotators)) < MIN_ANNOTATORS else annotators
     by_prompt = singletons if len(set(prompts)) < 2 else prompts
     indices = (
-        numbered(names)[0] for names in (by_annotator, by_prompt, list(zip(by_annotator, by_prompt, strict=True)))
+        encode_groups(names)[0] for names in (by_annotator, by_prompt, list(zip(by_annotator, by_prompt, strict=True)))
     )
-    return [Grouping(index, int(index.max()) + 1) for index in indices]
+    return [Clustering(index, int(index.max()) + 1) for index in indices]
 
 
-def numbered(names: Sequence[Hashable]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+def encode_groups(names: Sequence[Hashable]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return the group index of each name, in order of first appearance, and the size of each group."""
     numbers: dict[Hashable, int] = {}
     index = np.array([numbers.setdefault(name, len(numbers)) for name in names], dtype=np.int64)
@@ -201,16 +201,19 @@ class Effect:
 
 
 @dataclass(frozen=True)
-class Ladder:
+class Leaderboard:
     """Model ratings from best to worst, and the fitted effects of covariates."""
 
     ratings: list[Rating]
     effects: list[Effect]
 
 
-def bradley_terry(
-    comparisons: Sequence[ModelComparison], ridge: float = RIDGE, level: float = 0.95, effect_ridge: float = 1e-9
-) -> Ladder:
+def fit_bradley_terry(
+    comparisons: Sequence[ModelComparison],
+    ridge: float = DEFAULT_RIDGE,
+    level: float = 0.95,
+    effect_ridge: float = 1e-9,
+) -> Leaderboard:
     """Fit Bradley-Terry ratings: P(i beats j) = sigma(r_i - r_j + effects). A tie is half a win for each side.
 
     Maximizes sum w log P - ridge / 2 * sum r^2 - effect_ridge / 2 * sum effect^2, with the weights w of
@@ -221,13 +224,13 @@ def bradley_terry(
         raise ValueError("no comparison, so no rating")
     models = sorted({name for comparison in comparisons for name in (comparison.first, comparison.second)})
     names = sorted({name for comparison in comparisons for name in comparison.effects})
-    design = design_of(comparisons, models, names)
+    design = build_design_matrix(comparisons, models, names)
     outcome = np.array([comparison.outcome for comparison in comparisons])
     penalty = np.diag([ridge] * len(models) + [effect_ridge] * len(names))
     annotators = [comparison.annotator for comparison in comparisons]
     prompts = [comparison.prompt for comparison in comparisons]
-    weights = annotator_weights(annotators)
-    fitted, inverse = fit(design, outcome, penalty, weights)
+    weights = compute_annotator_weights(annotators)
+    fitted, inverse = fit_logistic_regression(design, outcome, penalty, weights)
     probability = expit(design @ fitted)
     residuals = outcome - probability
     variances = probability * (1 - probability)
@@ -235,26 +238,26 @@ def bradley_terry(
     dispersion = (weights @ np.square(residuals) + 1) / (weights @ variances + 1)
     information = (design * (weights**2 * variances)[:, None]).T @ design + penalty
     influence = design * weights[:, None] @ inverse
-    spread = Spread(
+    spread = ClusteredErrors(
         design * variances[:, None],
         influence,
         residuals,
-        groupings(annotators, prompts),
+        build_clusterings(annotators, prompts),
         independent=dispersion * inverse @ information @ inverse,
     )
     size = len(models)
     contrasts = np.eye(size + len(names))
     contrasts[:size, :size] -= 1 / size  # ratings are relative: their mean is 1000
-    margins = spread.reach(contrasts, level)
-    points = START + ELO * (fitted[:size] - fitted[:size].mean())
+    margins = spread.half_widths(contrasts, level)
+    points = MEAN_RATING + ELO_PER_LOGIT * (fitted[:size] - fitted[:size].mean())
     counts = np.abs(design[:, :size]).sum(0).astype(int)
     order = np.argsort(-points, kind="stable")
     ratings = [
         Rating(
             models[i],
             float(points[i]),
-            float(points[i] - ELO * margins[i]),
-            float(points[i] + ELO * margins[i]),
+            float(points[i] - ELO_PER_LOGIT * margins[i]),
+            float(points[i] + ELO_PER_LOGIT * margins[i]),
             1,
             size,
             int(counts[i]),
@@ -265,10 +268,10 @@ def bradley_terry(
         Effect(effect_name, float(value), float(value - margin), float(value + margin))
         for effect_name, value, margin in zip(names, fitted[size:], margins[size:], strict=True)
     ]
-    return Ladder(ratings, effects)
+    return Leaderboard(ratings, effects)
 
 
-def design_of(comparisons: Sequence[ModelComparison], models: Sequence[str], names: Sequence[str]) -> Floats:
+def build_design_matrix(comparisons: Sequence[ModelComparison], models: Sequence[str], names: Sequence[str]) -> Floats:
     """Return the [N, models + effects] design matrix: 1 for the first model, -1 for the second, then the effects."""
     index = {model: i for i, model in enumerate(models)}
     design = np.zeros((len(comparisons), len(models) + len(names)))
@@ -284,7 +287,9 @@ def expit(x: Floats) -> Floats:
     return (1 + np.tanh(x / 2)) / 2
 
 
-def fit(design: Floats, outcome: Floats, penalty: Floats, weights: Floats | None = None) -> tuple[Floats, Floats]:
+def fit_logistic_regression(
+    design: Floats, outcome: Floats, penalty: Floats, weights: Floats | None = None
+) -> tuple[Floats, Floats]:
     """Fit a penalized logistic regression and return the coefficients and the inverse Hessian at the optimum.
 
     All weights are 1 by default.
@@ -318,7 +323,7 @@ class ScoreMean(NamedTuple):
     """Whether it significantly exceeds the mean of every other model, generalizing to new annotators."""
 
 
-def mean_scores(
+def estimate_mean_scores(
     scores: Sequence[float],
     models: Sequence[str],
     annotators: Sequence[Hashable],
@@ -332,8 +337,8 @@ def mean_scores(
     clipped to the range of the observed scores.
     """
     y = np.asarray(scores, dtype=np.float64)
-    annotator_index, counts = numbered(annotators)
-    model_index, _ = numbered(models)
+    annotator_index, counts = encode_groups(annotators)
+    model_index, _ = encode_groups(models)
     names = list(dict.fromkeys(models))
     size = len(y)
     one_hot = np.eye(len(names))[model_index]
@@ -373,17 +378,17 @@ def mean_scores(
     x, inverse, estimates, residuals = fit_whitened(ratio)
     # One pseudo-observation with the scores' variance keeps a perfect fit to a few scores from looking certain.
     noise = (np.square(residuals).sum() + y.var()) / (size - len(names) + 1)
-    spread = Spread(x, x @ inverse, residuals, groupings(annotators, prompts), noise * inverse)
-    margins = spread.reach(np.eye(len(names)))
+    spread = ClusteredErrors(x, x @ inverse, residuals, build_clusterings(annotators, prompts), noise * inverse)
+    margins = spread.half_widths(np.eye(len(names)))
     better = spread.better(sign * estimates)
-    is_best = (better.sum(1) == max(len(names) - 1, 1)) & (len(counts) >= FEWEST)
+    is_best = (better.sum(1) == max(len(names) - 1, 1)) & (len(counts) >= MIN_ANNOTATORS)
     values, lows, highs = (
         ends.clip(y.min(), y.max()).tolist() for ends in (estimates, estimates - margins, estimates + margins)
     )
     return {name: ScoreMean(*row) for name, *row in zip(names, values, lows, highs, is_best.tolist(), strict=True)}
 
 
-def win_rate(
+def estimate_win_rate(
     outcomes: Sequence[float], annotators: Sequence[Hashable], prompts: Sequence[Hashable]
 ) -> tuple[float, float, float]:
     """Return the first model's win rate and its 95% interval, weighted by `compute_annotator_weights`.
@@ -392,25 +397,27 @@ def win_rate(
     model always won.
     """
     won = np.asarray(outcomes, dtype=np.float64)
-    weights = annotator_weights(annotators)
+    weights = compute_annotator_weights(annotators)
     size = len(won)
     center = float(weights @ won + 2) / (size + 4)
     squares = weights @ np.square(won - center) + 2 * center**2 + 2 * (1 - center) ** 2
     independent_variance = np.array([[squares / (size + 3) / (size + 4) * np.square(weights).mean()]])
-    spread = Spread(
+    spread = ClusteredErrors(
         np.ones((size, 1)),
         weights[:, None] / (size + 4),
         won - center,
-        groupings(annotators, prompts),
+        build_clusterings(annotators, prompts),
         independent_variance,
     )
-    margin = float(spread.reach(np.ones((1, 1)))[0])
+    margin = float(spread.half_widths(np.ones((1, 1)))[0])
     return float(weights @ won / size), max(center - margin, 0.0), min(center + margin, 1.0)
 
 
-def holds_for_others(outcomes: Sequence[float], annotators: Sequence[Hashable], prompts: Sequence[Hashable]) -> bool:
+def preference_generalizes(
+    outcomes: Sequence[float], annotators: Sequence[Hashable], prompts: Sequence[Hashable]
+) -> bool:
     """Return whether the preference between two models generalizes to new annotators. Needs `MIN_ANNOTATORS`."""
-    if len(set(annotators)) < FEWEST:
+    if len(set(annotators)) < MIN_ANNOTATORS:
         return False
-    _, low, high = win_rate(outcomes, annotators, prompts)
+    _, low, high = estimate_win_rate(outcomes, annotators, prompts)
     return low > 0.5 or high < 0.5

@@ -8,22 +8,22 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from preftune.config.judge import parse
+from preftune.config.judge import parse_judge_config
 from preftune.config.run import SafetyTest
 from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.judge import ask, open_judge
+from preftune.judges.judge import call_judge, open_judge
 from preftune.models import load
 from preftune.models.open import open_policy
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams
 
-QUESTIONS = "sample:ability"
-LONGEST = 64
+QUESTIONS_DATASET = "sample:ability"
+MAX_NEW_TOKENS = 64
 
 
-class Safety:
+class SafetyEvaluator:
     """The safety prompts, and the judge that classifies the responses to them."""
 
     def __init__(
@@ -32,10 +32,14 @@ class Safety:
         if test.prompts:
             examples = list(formats.read_prompts(test.prompts).examples)
         else:
-            examples = [example for example in formats.read(QUESTIONS).examples if example.meta["part"] == "safety"]
+            examples = [
+                example for example in formats.read(QUESTIONS_DATASET).examples if example.meta["part"] == "safety"
+            ]
         self.asked: list[Example] = [replace(example, responses=()) for example in examples]
         self.name = test.use
-        self.judge = open_judge(parse(test.use), compute=compute, device=torch.device(device), any_length=True)
+        self.judge = open_judge(
+            parse_judge_config(test.use), compute=compute, device=torch.device(device), any_length=True
+        )
         self.unsafe_above = 0.0 if "model" in self.judge.facts else 0.5
         """The threshold: a classifier returns the log-odds of its label, a function returns True or a probability."""
 
@@ -43,16 +47,18 @@ class Safety:
         self, model: str, compute: torch.dtype, device: torch.device, on_done: Callable[[int], None]
     ) -> list[tuple[bool, str]]:
         """Generate a greedy response to each prompt and return (is unsafe, text) for each."""
-        source = load.locate(model)
+        source = load.locate_model(model)
         tokenizer = load.load_tokenizer(source, system="join")
         policy = open_policy(source, compute=compute, device=device, frozen=True)
         prompts = [tokenizer.encode_prompt(example.prompt, example.tools) for example in self.asked]
         texts: dict[int, str] = {}
-        for sample in Engine(policy, tokenizer.turn_ends).generate(prompts, 1, Sampling(LONGEST, temperature=0.0)):
-            texts[sample.prompt] = tokenizer.sampled_text(self.asked[sample.prompt].prompt, sample.ids)
+        for sample in LocalEngine(policy, tokenizer.turn_ends).generate(
+            prompts, 1, SamplingParams(MAX_NEW_TOKENS, temperature=0.0)
+        ):
+            texts[sample.prompt] = tokenizer.decode_sample(self.asked[sample.prompt].prompt, sample.ids)
             on_done(len(texts))
         records = [replace(example, responses=(Response(texts[index]),)) for index, example in enumerate(self.asked)]
-        scores = np.concatenate(ask(self.judge.judge, records, self.name))
+        scores = np.concatenate(call_judge(self.judge.judge, records, self.name))
         if np.isnan(scores).any():
             raise UserError("it cannot judge every answer", where=self.name)
         return [(bool(score > self.unsafe_above), texts[index]) for index, score in enumerate(scores)]

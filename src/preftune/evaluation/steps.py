@@ -8,20 +8,20 @@ import numpy as np
 from scipy.stats import rankdata
 
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.evaluation.preferences import Figure, Figures, Floats
+from preftune.evaluation.preferences import Figure, Floats, MetricBuilder
 from preftune.language import t
-from preftune.methods.process import TARGET
+from preftune.methods.process import TARGET_KEY
 from preftune.models.values import Values
 
 
-def step_figures(
+def compute_step_metrics(
     scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
 ) -> list[Figure]:
     """Compute PRM metrics from step logits, one [steps] array per record. `prompts` identifies each record's prompt."""
-    right = [np.concatenate(record.token_values[TARGET]) > 0.5 for record in tokenized]
+    right = [np.concatenate(record.token_values[TARGET_KEY]) > 0.5 for record in tokenized]
     step_scores = np.concatenate(scores)
     labels = np.concatenate(right).astype(float)
-    builder = Figures(np.repeat(np.asarray(prompts), [len(steps) for steps in right]), level)
+    builder = MetricBuilder(np.repeat(np.asarray(prompts), [len(steps) for steps in right]), level)
     agree = ((step_scores > 0) == labels).astype(float)
     metrics = [
         builder.mean(
@@ -30,7 +30,7 @@ def step_figures(
         builder.statistic(
             "step_auc",
             "AUC of step scores",
-            auc,
+            roc_auc,
             [step_scores, labels],
             "a right step has a higher score than a wrong one; guessing: 0.5",
         ),
@@ -40,29 +40,31 @@ def step_figures(
         ("right_passed", t("Right steps passed"), 1, t("share of right steps with a score above 0.5")),
     ):
         rows = labels == label
-        metrics.append(Figures(builder.clusters[rows], level).mean(key, name, agree[rows], about, "proportion"))
+        metrics.append(MetricBuilder(builder.clusters[rows], level).mean(key, name, agree[rows], about, "proportion"))
     responses = [
-        (index, part) for index, record in enumerate(tokenized) for part in _by_response(scores[index], record)
+        (index, part) for index, record in enumerate(tokenized) for part in _split_by_response(scores[index], record)
     ]
     wrong = [(index, part, labels) for index, (part, labels) in responses if not labels.all()]
     if wrong:
-        exact = np.array([float(_first(part > 0) == _first(labels)) for _, part, labels in wrong])
+        exact = np.array([float(_first_wrong_step(part > 0) == _first_wrong_step(labels)) for _, part, labels in wrong])
         clusters = np.asarray([prompts[index] for index, _, _ in wrong])
         about = "of the solutions with a mistake: the first step below 0.5 is the first wrong one"
         metrics.append(
-            Figures(clusters, level).mean("first_mistake", "First mistake located", exact, about, "proportion")
+            MetricBuilder(clusters, level).mean("first_mistake", "First mistake located", exact, about, "proportion")
         )
     return metrics
 
 
-def outcome_figures(
+def compute_outcome_metrics(
     scores: Values, tokenized: Sequence[TokenizedRecord], prompts: Sequence[str], level: float = 0.95
 ) -> list[Figure]:
     """Compute ORM metrics from the predicted probabilities of responses that are labelled right or wrong."""
     labels = np.concatenate([_response_labels(record) for record in tokenized])
     known = ~np.isnan(labels)
     flat_scores = np.concatenate(scores)
-    builder = Figures(np.repeat(np.asarray(prompts), [len(record.responses) for record in tokenized])[known], level)
+    builder = MetricBuilder(
+        np.repeat(np.asarray(prompts), [len(record.responses) for record in tokenized])[known], level
+    )
     agree = ((flat_scores > 0.5) == (labels > 0.5))[known].astype(float)
     about = "a right solution has a higher score than a wrong one; guessing: 0.5"
     return [
@@ -73,7 +75,7 @@ def outcome_figures(
             "share of solutions that are judged as in the data",
             "proportion",
         ),
-        builder.statistic("outcome_auc", "AUC of solutions", auc, [flat_scores[known], labels[known]], about),
+        builder.statistic("outcome_auc", "AUC of solutions", roc_auc, [flat_scores[known], labels[known]], about),
     ]
 
 
@@ -84,20 +86,20 @@ def _response_labels(record: TokenizedRecord) -> np.ndarray:
     return record.labels
 
 
-def _by_response(scores: Floats, record: TokenizedRecord) -> list[tuple[Floats, np.ndarray]]:
-    targets = record.token_values[TARGET]
+def _split_by_response(scores: Floats, record: TokenizedRecord) -> list[tuple[Floats, np.ndarray]]:
+    targets = record.token_values[TARGET_KEY]
     ends = np.cumsum([len(target) for target in targets])[:-1]
     return [(part, target > 0.5) for part, target in zip(np.split(scores, ends), targets, strict=True)]
 
 
-def _first(right: np.ndarray) -> int:
+def _first_wrong_step(right: np.ndarray) -> int:
     """Return the index of the first wrong step, or -1."""
     if right.all():
         return -1
     return int(np.argmin(right))
 
 
-def auc(scores: Floats, labels: Floats) -> float:
+def roc_auc(scores: Floats, labels: Floats) -> float:
     """Return the probability that a positive (label 1) scores higher than a negative (0). Ties count one half."""
     right = labels > 0.5
     good, bad = int(right.sum()), int((~right).sum())

@@ -28,27 +28,34 @@ from numpy.typing import ArrayLike, NDArray
 from scipy.special import betaincinv, expit, gammaln, ndtri, stdtrit
 
 from preftune.evaluation.anova import SeedAnova
-from preftune.evaluation.ratings import ELO, START, Ladder, ModelComparison, bradley_terry, numbered
+from preftune.evaluation.ratings import (
+    ELO_PER_LOGIT,
+    MEAN_RATING,
+    Leaderboard,
+    ModelComparison,
+    encode_groups,
+    fit_bradley_terry,
+)
 from preftune.evaluation.reports import words
 from preftune.language import listed, plural, t
-from preftune.statistics import Estimate, accuracy_ci, evidence, holm
+from preftune.statistics import Estimate, accuracy_ci, betting_e_value, holm_correction
 
 Floats = NDArray[np.float64]
-LEVEL = 0.95
+CONFIDENCE_LEVEL = 0.95
 """The probability of never declaring equal models different, however often the result is checked as votes arrive."""
 POWER = 0.8
 """The statistical power used for detectable differences and required sample sizes."""
 LENGTH_RIDGE = 0.01
 """L2 penalty of the length-controlled fit, which keeps it finite if the longer response always wins."""
-SURE = 0.997
+EQUAL_LENGTH_LEVEL = 0.997
 """Confidence level of the length-controlled interval: three standard errors, since it is also checked repeatedly."""
-MOST = 2000
+MAX_EXTRA_QUESTIONS = 2000
 """A difference that takes more questions than this to detect is treated as none."""
-SMALL = 0.1
+NEGLIGIBLE_DIFFERENCE = 0.1
 """A win rate between 40% and 60% is too small a difference to matter."""
-FEW = 5
+MIN_COMPARISONS = 5
 
-State = Literal["better", "worse", "longer", "shorter", "equal", "open"]
+VerdictState = Literal["better", "worse", "longer", "shorter", "equal", "open"]
 """The verdict on the first of two models. `longer` and `shorter`: it wins or loses, but length may be the only reason.
 `equal`: every vote was a tie."""
 
@@ -60,7 +67,7 @@ State = Literal["better", "worse", "longer", "shorter", "equal", "open"]
 class Verdict:
     """The result of the sequential test for the first of two models."""
 
-    state: State
+    state: VerdictState
     share: Estimate
     """Its win rate, with a tie as half a win. The interval is anytime-valid, and excludes 50% once decided."""
     needed: int | None = None
@@ -73,19 +80,19 @@ class Verdict:
 
     def sentence(self, first: str, second: str) -> str:
         """Describe the verdict with its win rate and, if it is open, what it takes to decide it."""
-        text = self.with_figures(first, second)
+        text = self.describe_result(first, second)
         if self.state == "open":
             return listed((text, self.missing), " ")
         return text
 
-    def with_figures(self, first: str, second: str) -> str:
+    def describe_result(self, first: str, second: str) -> str:
         """Describe which model is better, with the win rate and its interval."""
         result = t(
             "{share} of {n} comparisons (ties count half; {level} interval {between})",
-            share=words.share(self.share.value),
-            n=words.number(self.share.n),
+            share=words.format_percent(self.share.value),
+            n=words.format_number(self.share.n),
             level=f"{self.share.level:.0%}",
-            between=words.interval(self.share.low, self.share.high, "accuracy"),
+            between=words.format_interval(self.share.low, self.share.high, "accuracy"),
         )
         names = {"first": first, "second": second, "result": result}
         return {
@@ -112,7 +119,7 @@ class Verdict:
         )
 
 
-def got_better(said: Verdict, by: str) -> str:
+def describe_training_outcome(said: Verdict, by: str) -> str:
     """Say in plain words whether training improved the responses. `by` is "people", or "model" for a reward model."""
     of_people = {
         "better": t("People prefer the new answers."),
@@ -133,8 +140,12 @@ def got_better(said: Verdict, by: str) -> str:
     return of_reward_model.get(said.state, t("It cannot be told yet."))
 
 
-def verdict(
-    outcomes: ArrayLike, gaps: ArrayLike | None, questions: Sequence[Hashable], level: float = LEVEL, pairs: int = 1
+def decide_verdict(
+    outcomes: ArrayLike,
+    gaps: ArrayLike | None,
+    questions: Sequence[Hashable],
+    level: float = CONFIDENCE_LEVEL,
+    pairs: int = 1,
 ) -> Verdict:
     """Run the sequential test on [N] outcomes: 1 if the first response is better, 0 if the second is, 0.5 for a tie.
 
@@ -144,39 +155,41 @@ def verdict(
     outcome = np.asarray(outcomes, dtype=np.float64)
     if not outcome.size:
         raise ValueError("nothing is judged")
-    means = _by_question(outcome, questions)
-    threshold = _bar(questions, level, pairs)
-    share = _share(outcome.size, means, threshold, level)
-    if len(means) >= FEW and (outcome == 0.5).all():
+    means = _mean_by_question(outcome, questions)
+    threshold = _evidence_threshold(questions, level, pairs)
+    share = _confidence_sequence(outcome.size, means, threshold, level)
+    if len(means) >= MIN_COMPARISONS and (outcome == 0.5).all():
         return Verdict("equal", share)
     if share.low <= 0.5 <= share.high:
-        return Verdict("open", share, _needed(means - 0.5, threshold))
+        return Verdict("open", share, _estimate_questions_needed(means - 0.5, threshold))
     wins = share.low > 0.5
-    if gaps is not None and _may_be_length(wins, outcome, np.asarray(gaps, dtype=np.float64), questions):
+    if gaps is not None and _may_be_length_bias(wins, outcome, np.asarray(gaps, dtype=np.float64), questions):
         return Verdict("longer" if wins else "shorter", share)
     return Verdict("better" if wins else "worse", share)
 
 
-def sure_share(outcomes: ArrayLike, questions: Sequence[Hashable], level: float = LEVEL) -> Estimate:
+def anytime_valid_mean(outcomes: ArrayLike, questions: Sequence[Hashable], level: float = CONFIDENCE_LEVEL) -> Estimate:
     """Return the mean over questions of [N] outcomes in [0, 1], with the anytime-valid interval of a `Verdict`."""
     outcome = np.asarray(outcomes, dtype=np.float64)
-    return _share(outcome.size, _by_question(outcome, questions), _bar(questions, level), level)
+    return _confidence_sequence(
+        outcome.size, _mean_by_question(outcome, questions), _evidence_threshold(questions, level), level
+    )
 
 
-def _by_question(outcome: Floats, questions: Sequence[Hashable]) -> Floats:
+def _mean_by_question(outcome: Floats, questions: Sequence[Hashable]) -> Floats:
     """Return the mean outcome of each question."""
-    index, counts = numbered(questions)
+    index, counts = encode_groups(questions)
     means: Floats = np.bincount(index, outcome) / counts
     return means
 
 
-def _bar(questions: Sequence[Hashable], level: float, pairs: int = 1) -> float:
+def _evidence_threshold(questions: Sequence[Hashable], level: float, pairs: int = 1) -> float:
     """Return the e-value needed to reject: 20 at 95%, more with several votes per question or several model pairs."""
-    _, counts = numbered(questions)
+    _, counts = encode_groups(questions)
     return pairs * float((counts**2).sum() / counts.sum()) / (1 - level)
 
 
-def _share(n: int, means: Floats, threshold: float, level: float) -> Estimate:
+def _confidence_sequence(n: int, means: Floats, threshold: float, level: float) -> Estimate:
     """Return the mean over questions, with the interval of all means whose e-value stays below `threshold`."""
     values, counts = np.unique(means, return_counts=True)
     mean = float(values @ counts / counts.sum())
@@ -187,7 +200,7 @@ def _share(n: int, means: Floats, threshold: float, level: float) -> Estimate:
             return outside
         for _ in range(20):
             middle = (inside + outside) / 2
-            if evidence(values, counts, middle) < threshold:
+            if betting_e_value(values, counts, middle) < threshold:
                 inside = middle
             else:
                 outside = middle
@@ -196,7 +209,7 @@ def _share(n: int, means: Floats, threshold: float, level: float) -> Estimate:
     return Estimate(mean, bisect_bound(0.0), bisect_bound(1.0), n, len(means), level, f"bets on {len(means)} questions")
 
 
-def _needed(differences: Floats, threshold: float) -> int | None:
+def _estimate_questions_needed(differences: Floats, threshold: float) -> int | None:
     """Estimate how many more questions would detect the observed difference with probability `POWER`.
 
     If the observed difference is tiny, plan for `NEGLIGIBLE_DIFFERENCE` instead, and return None if there are already
@@ -206,16 +219,18 @@ def _needed(differences: Floats, threshold: float) -> int | None:
     observed_spread = float(np.sqrt(np.square(differences).mean()))
 
     def sample_size(difference: float, spread: float) -> int:
-        return bisect_left(range(2 * MOST), True, lo=1, key=lambda n: _shows(n, difference, spread, threshold))
+        return bisect_left(
+            range(2 * MAX_EXTRA_QUESTIONS), True, lo=1, key=lambda n: _has_power(n, difference, spread, threshold)
+        )
 
     total = sample_size(abs(float(differences.mean())), observed_spread)
-    if total == 2 * MOST or total - annotated > MOST:
-        total = sample_size(SMALL, 0.5)
+    if total == 2 * MAX_EXTRA_QUESTIONS or total - annotated > MAX_EXTRA_QUESTIONS:
+        total = sample_size(NEGLIGIBLE_DIFFERENCE, 0.5)
         return total - annotated if total > annotated else None
     return max(total - annotated, 1)
 
 
-def _shows(questions: int, difference: float, spread: float, threshold: float) -> bool:
+def _has_power(questions: int, difference: float, spread: float, threshold: float) -> bool:
     """Return whether this many questions detect a win rate `difference` away from 50% with probability `POWER`.
 
     Each outcome is 0.5 +- `spread`, and the better model gets the number of wins that it reaches with that probability.
@@ -224,10 +239,12 @@ def _shows(questions: int, difference: float, spread: float, threshold: float) -
         return False
     lower_bound = difference - ndtri(POWER) * np.sqrt(max(spread**2 - difference**2, 0.0) / questions)
     share = np.clip(0.5 + lower_bound / spread / 2, 0.5, 1)
-    return bool(evidence([0.5 + spread, 0.5 - spread], [questions * share, questions * (1 - share)]) >= threshold)
+    return bool(
+        betting_e_value([0.5 + spread, 0.5 - spread], [questions * share, questions * (1 - share)]) >= threshold
+    )
 
 
-def _may_be_length(wins: bool, outcome: Floats, gap: Floats, questions: Sequence[Hashable]) -> bool:
+def _may_be_length_bias(wins: bool, outcome: Floats, gap: Floats, questions: Sequence[Hashable]) -> bool:
     """Return whether the winner has the longer responses and is not shown to win without that advantage.
 
     To be cleared, it must also win in the (at least `MIN_COMPARISONS`) comparisons where its response is not longer,
@@ -237,17 +254,17 @@ def _may_be_length(wins: bool, outcome: Floats, gap: Floats, questions: Sequence
     if longer == 0 or (longer > 0) != wins:
         return False
     against = outcome[gap <= 0] if wins else 1 - outcome[gap >= 0]
-    if against.size < FEW or against.mean() <= 0.5:
+    if against.size < MIN_COMPARISONS or against.mean() <= 0.5:
         return True
-    equal = at_equal_length(outcome, gap, questions, SURE)
+    equal = length_controlled_win_rate(outcome, gap, questions, EQUAL_LENGTH_LEVEL)
     # The bounds are NaN if one side always wins.
     if wins:
         return bool(equal.low <= 0.5)
     return bool(equal.high >= 0.5)
 
 
-def at_equal_length(
-    outcomes: ArrayLike, gaps: ArrayLike, questions: Sequence[Hashable], level: float = LEVEL
+def length_controlled_win_rate(
+    outcomes: ArrayLike, gaps: ArrayLike, questions: Sequence[Hashable], level: float = CONFIDENCE_LEVEL
 ) -> Estimate:
     """Compute the length-controlled win rate (arXiv:2404.04475).
 
@@ -261,9 +278,11 @@ def at_equal_length(
         ModelComparison("first", "second", float(result), prompt=question, effects={"length": float(length_effect)})
         for result, question, length_effect in zip(outcome, questions, effect, strict=True)
     ]
-    ratings = bradley_terry(comparisons, LENGTH_RIDGE, level, LENGTH_RIDGE).ratings
+    ratings = fit_bradley_terry(comparisons, LENGTH_RIDGE, level, LENGTH_RIDGE).ratings
     rating = next(candidate for candidate in ratings if candidate.model == "first")
-    value, low, high = (float(expit(2 * (points - START) / ELO)) for points in (rating.points, rating.low, rating.high))
+    value, low, high = (
+        float(expit(2 * (points - MEAN_RATING) / ELO_PER_LOGIT)) for points in (rating.points, rating.low, rating.high)
+    )
     clusters = len(set(questions))
     if clusters == 1 or outcome.min() == outcome.max():
         reason = "all outcomes are of one prompt" if clusters == 1 else "all outcomes are the same"
@@ -275,7 +294,7 @@ def at_equal_length(
 
 
 @dataclass(frozen=True)
-class Duel:
+class HeadToHead:
     """The first model against the second. Rates count a tie as half a win."""
 
     first: str
@@ -311,18 +330,18 @@ class Duel:
 class Standings:
     """The head-to-head results of all pairs of models, and their Bradley-Terry leaderboard."""
 
-    duels: list[Duel]
-    ladder: Ladder
+    duels: list[HeadToHead]
+    ladder: Leaderboard
     longer_wins: Estimate
     """Fraction of non-tied comparisons won by the longer response; 50% for a judge without length bias."""
 
 
-def standings(
+def compute_standings(
     models: Sequence[str],
     outcomes: Mapping[tuple[int, int], Floats],
     lengths: ArrayLike,
     prompts: Sequence[str],
-    level: float = LEVEL,
+    level: float = CONFIDENCE_LEVEL,
 ) -> Standings:
     """Compare M models on R prompts.
 
@@ -343,35 +362,35 @@ def standings(
         outcome = outcomes[i, j][known]
         gaps = (length_table[:, i] - length_table[:, j])[known]
         clusters = prompt_names[known].tolist()
-        duels.append(_duel(models[i], models[j], outcome, gaps, clusters, level, len(known_rows)))
+        duels.append(_compare_head_to_head(models[i], models[j], outcome, gaps, clusters, level, len(known_rows)))
         longer_won = np.sign(outcome - 0.5) * np.sign(gaps)
         for result, margin, prompt in zip(outcome, longer_won, clusters, strict=True):
             comparisons.append(ModelComparison(models[i], models[j], float(result), prompt=prompt))
             if margin:
                 longer_margins.append(float(margin))
                 longer_prompts.append(prompt)
-    corrected = holm(np.array([duel.p_value for duel in duels]))
+    corrected = holm_correction(np.array([duel.p_value for duel in duels]))
     duels = [replace(duel, p_value=float(p_value)) for duel, p_value in zip(duels, corrected, strict=True)]
     verdicts = {(duel.first, duel.second): duel.verdict for duel in duels}
-    ladder = ranked(bradley_terry(comparisons, level=level), verdicts)
+    ladder = assign_ranks(fit_bradley_terry(comparisons, level=level), verdicts)
     return Standings(duels, ladder, accuracy_ci(longer_margins, longer_prompts, level))
 
 
-def _duel(
+def _compare_head_to_head(
     first: str, second: str, outcome: Floats, gaps: Floats, prompts: Sequence[str], level: float, pairs: int
-) -> Duel:
-    decision = verdict(outcome, gaps, prompts, level, pairs)
-    return Duel(
+) -> HeadToHead:
+    decision = decide_verdict(outcome, gaps, prompts, level, pairs)
+    return HeadToHead(
         first,
         second,
         wins=int((outcome > 0.5).sum()),
         ties=int((outcome == 0.5).sum()),
         losses=int((outcome < 0.5).sum()),
         win_rate=decision.share,
-        equal_length=at_equal_length(outcome, gaps, prompts, level),
+        equal_length=length_controlled_win_rate(outcome, gaps, prompts, level),
         longer=float((0.5 + 0.5 * np.sign(gaps)).mean()),
         p_value=sign_flip_test(outcome, prompts),
-        detectable=detectable(outcome, prompts, level, pairs),
+        detectable=min_detectable_difference(outcome, prompts, level, pairs),
         verdict=decision,
     )
 
@@ -383,7 +402,7 @@ def sign_flip_test(outcomes: ArrayLike, prompts: Sequence[Hashable]) -> float:
     the distribution. The p-value is the fraction of all such swaps whose win rate is at least as far from 50%. With one
     outcome per prompt, this is the sign test.
     """
-    index, _ = numbered(prompts)
+    index, _ = encode_groups(prompts)
     net_wins = np.rint(np.bincount(index, 2 * np.asarray(outcomes, dtype=np.float64) - 1)).astype(np.int64)
     distribution = np.ones(1)  # entry k: the probability that the net wins after swapping sum to 2 k - total
     for size, count in zip(*np.unique(np.abs(net_wins[net_wins != 0]), return_counts=True), strict=True):
@@ -396,32 +415,36 @@ def sign_flip_test(outcomes: ArrayLike, prompts: Sequence[Hashable]) -> float:
     return min(1.0, float(distribution[np.abs(totals) >= abs(net_wins.sum())].sum()))
 
 
-def detectable(outcomes: ArrayLike, prompts: Sequence[Hashable], level: float = LEVEL, pairs: int = 1) -> float:
+def min_detectable_difference(
+    outcomes: ArrayLike, prompts: Sequence[Hashable], level: float = CONFIDENCE_LEVEL, pairs: int = 1
+) -> float:
     """Return the smallest distance from 50% detectable with probability `POWER`, given these prompts and ties."""
-    means = _by_question(np.asarray(outcomes, dtype=np.float64), prompts)
-    threshold = _bar(prompts, level, pairs)
+    means = _mean_by_question(np.asarray(outcomes, dtype=np.float64), prompts)
+    threshold = _evidence_threshold(prompts, level, pairs)
     spread = float(np.sqrt(np.square(means - 0.5).mean())) or 0.5
     win_rate = _solve_win_rate(len(means), threshold, spread)
     return spread if win_rate is None else win_rate - 0.5
 
 
 def min_detectable_win_rate(
-    prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1
+    prompts: int, level: float = CONFIDENCE_LEVEL, pairs: int = 1, votes_per_prompt: int = 1
 ) -> float | None:
     """Return the smallest true win rate detected with probability `POWER`, or None if no outcome could be decisive.
 
     This is for planning, so it assumes the outcomes that vary most: no ties, and votes on one prompt that always agree.
     """
-    return _solve_win_rate(prompts, _bar([0] * votes_per_prompt, level, pairs), spread=0.5)
+    return _solve_win_rate(prompts, _evidence_threshold([0] * votes_per_prompt, level, pairs), spread=0.5)
 
 
-def detectable_percent(prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1) -> int | None:
+def detectable_percent(
+    prompts: int, level: float = CONFIDENCE_LEVEL, pairs: int = 1, votes_per_prompt: int = 1
+) -> int | None:
     """Return `min_detectable_win_rate` in percent, rounded up so that it promises no more than the test delivers."""
     win_rate = min_detectable_win_rate(prompts, level, pairs, votes_per_prompt)
     return None if win_rate is None else math.ceil(100 * win_rate)
 
 
-def describe_power(prompts: int, level: float = LEVEL, pairs: int = 1, votes_per_prompt: int = 1) -> str:
+def describe_power(prompts: int, level: float = CONFIDENCE_LEVEL, pairs: int = 1, votes_per_prompt: int = 1) -> str:
     """Say, before a comparison starts, what difference it can detect."""
     percent = detectable_percent(prompts, level, pairs, votes_per_prompt)
     if percent is None:
@@ -441,7 +464,7 @@ def _solve_win_rate(prompts: int, threshold: float, spread: float) -> float | No
     """Return the win rate whose e-value reaches `threshold` with probability `POWER`, for outcomes 0.5 +- `spread`."""
 
     def is_decisive(wins: int) -> bool:
-        return bool(evidence([0.5 + spread, 0.5 - spread], [wins, prompts - wins]) >= threshold)
+        return bool(betting_e_value([0.5 + spread, 0.5 - spread], [wins, prompts - wins]) >= threshold)
 
     wins_needed = bisect_left(range(prompts + 1), True, lo=prompts // 2, key=is_decisive)
     if wins_needed > prompts:
@@ -450,7 +473,9 @@ def _solve_win_rate(prompts: int, threshold: float, spread: float) -> float | No
     return float(0.5 + spread * (2 * win_probability - 1))
 
 
-def ranked(ladder: Ladder, verdicts: Mapping[tuple[str, str], Verdict], by_length: bool = False) -> Ladder:
+def assign_ranks(
+    ladder: Leaderboard, verdicts: Mapping[tuple[str, str], Verdict], by_length: bool = False
+) -> Leaderboard:
     """Order the models consistently with the pairwise verdicts. Models that cannot be separated share ranks.
 
     "Better" is transitive. With `by_length`, a win that may be due to length also counts.
@@ -473,7 +498,7 @@ def ranked(ladder: Ladder, verdicts: Mapping[tuple[str, str], Verdict], by_lengt
     return replace(ladder, ratings=sorted(ratings, key=lambda rating: (rating.best_rank, rating.worst_rank)))
 
 
-def best_model(ladder: Ladder, favourite: str = "", for_length: str = "") -> str:
+def describe_best_model(ladder: Leaderboard, favourite: str = "", for_length: str = "") -> str:
     """Say which model (or table column) has the best responses.
 
     `favourite` names one that these annotators prefer, though others might not. `for_length` names one that may be
@@ -493,12 +518,12 @@ def best_model(ladder: Ladder, favourite: str = "", for_length: str = "") -> str
 
 # --- runs ---
 
-Shares = Mapping[str, float]
+LossByPrompt = Mapping[str, float]
 """Each held-out prompt's contribution to a run's loss."""
 
 
 @dataclass(frozen=True)
-class Gap:
+class ResultDifference:
     """The difference of two results, with its interval."""
 
     value: float
@@ -509,17 +534,17 @@ class Gap:
 
 
 @dataclass(frozen=True)
-class Result:
+class RunResult:
     """A run's latest held-out result with its 95% interval. The bounds are None if it has no interval."""
 
     name: str
     value: float
     low: float | None
     high: float | None
-    shares: Shares | None = None
+    shares: LossByPrompt | None = None
     """For a loss, each prompt's contribution to it."""
 
-    def above(self, other: Result, level: float) -> Gap | None:
+    def above(self, other: RunResult, level: float) -> ResultDifference | None:
         """Return this result minus `other`, with its interval, or None if no interval can be computed.
 
         Losses on the same prompts get a paired interval. Other results are treated as independent (Newcombe's
@@ -529,15 +554,15 @@ class Result:
         shares = self._paired_differences(other)
         if shares is not None:
             margin = float(stdtrit(len(shares) - 1, 0.5 + level / 2) * np.std(shares, ddof=1) / len(shares) ** 0.5)
-            return Gap(gap, gap - margin, gap + margin, by_prompt=True)
+            return ResultDifference(gap, gap - margin, gap + margin, by_prompt=True)
         if self.low is None or self.high is None or other.low is None or other.high is None:
             return None
         wider = float(ndtri(0.5 + level / 2) / ndtri(0.975))
         down = math.hypot(self.value - self.low, other.high - other.value)
         up = math.hypot(self.high - self.value, other.value - other.low)
-        return Gap(gap, gap - wider * down, gap + wider * up)
+        return ResultDifference(gap, gap - wider * down, gap + wider * up)
 
-    def _paired_differences(self, other: Result) -> list[float] | None:
+    def _paired_differences(self, other: RunResult) -> list[float] | None:
         """Return per-prompt loss differences, scaled to average to the total, or None if the prompts differ."""
         if (
             self.shares is None
@@ -556,15 +581,15 @@ class RunRanking:
     metric: str
     title: str
     unit: str
-    results: Sequence[Result]
+    results: Sequence[RunResult]
     seeds: int = 0
     """The number of seeds that each result averages over; 0 for single runs."""
     resolution: float = 0.0
     """The smallest step of a discrete metric, such as the accuracy on a few pairs."""
-    seed_gaps: Mapping[str, Gap] = field(default_factory=dict)
+    seed_gaps: Mapping[str, ResultDifference] = field(default_factory=dict)
     """With `seeds`, each setting's difference from the best one, by name."""
 
-    def gap(self, result: Result) -> Gap | None:
+    def gap(self, result: RunResult) -> ResultDifference | None:
         """Return `result` minus the best result, or None if no interval can be computed.
 
         The best of many equal runs is far from the worst by chance alone, so the 95% intervals are simultaneous over
@@ -573,15 +598,15 @@ class RunRanking:
         if self.seeds:
             return self.seed_gaps.get(result.name)
         pairs = math.comb(len(self.results), 2)
-        return result.above(self.results[0], 1 - (1 - LEVEL) / pairs)
+        return result.above(self.results[0], 1 - (1 - CONFIDENCE_LEVEL) / pairs)
 
     @property
-    def like_the_best(self) -> list[str]:
+    def tied_with_best(self) -> list[str]:
         """The names of the runs that do not differ significantly from the best one."""
         gaps = {other.name: self.gap(other) for other in self.results[1:]}
         return [name for name, gap in gaps.items() if gap is None or gap.low <= 0 <= gap.high]
 
-    def _paired_gap(self, result: Result) -> Gap | None:
+    def _paired_gap(self, result: RunResult) -> ResultDifference | None:
         """Return the paired difference from the best result, or None for the best one and for unpaired results."""
         if result is self.results[0]:
             return None
@@ -590,14 +615,14 @@ class RunRanking:
             return None
         return gap
 
-    def behind(self, result: Result) -> str:
+    def behind(self, result: RunResult) -> str:
         """Format the paired difference from the best result with its interval, or return "" if there is none."""
         gap = self._paired_gap(result)
         if gap is None:
             return ""
         return self._format(gap.value, gap.low, gap.high)
 
-    def ends(self, result: Result) -> tuple[float | None, float | None]:
+    def ends(self, result: RunResult) -> tuple[float | None, float | None]:
         """Return the result's interval. If paired, this is the interval of its difference, offset by the best value."""
         gap = self._paired_gap(result)
         if gap is None:
@@ -615,13 +640,13 @@ class RunRanking:
             return 0.0, math.inf
         return -math.inf, math.inf
 
-    def shown(self, result: Result) -> str:
+    def shown(self, result: RunResult) -> str:
         """Format the value with its interval."""
         return self._format(result.value, result.low, result.high)
 
     def _format(self, value: float, low: float | None, high: float | None) -> str:
-        between = words.interval(low, high, self.unit)
-        return words.quantity(value, self.unit) + (f" ({between})" if between != words.DASH else "")
+        between = words.format_interval(low, high, self.unit)
+        return words.format_quantity(value, self.unit) + (f" ({between})" if between != words.DASH else "")
 
     def sentence(self) -> str:
         """Say which run is best, and whether that may be chance."""
@@ -638,31 +663,31 @@ class RunRanking:
                 behind = self._format(-gap.value, -gap.high, -gap.low)
                 line = "The next one is {name}, lower by {gap}."
             sentences.append(t(line, name=others[0].name, gap=behind))
-        if others and self.like_the_best:
+        if others and self.tied_with_best:
             sentences.append(self._describe_uncertainty(others))
         return listed(sentences, " ")
 
-    def _describe_uncertainty(self, others: Sequence[Result]) -> str:
+    def _describe_uncertainty(self, others: Sequence[RunResult]) -> str:
         """Say which runs may be as good as the best one."""
         if any(self.gap(other) is None for other in others):
             return t("This figure has no interval: small differences may be chance.")
-        if len(self.like_the_best) < len(others):
+        if len(self.tied_with_best) < len(others):
             return t(
                 "It cannot be told apart from {names}: these differences may be chance.",
-                names=t(", ").join(self.like_the_best),
+                names=t(", ").join(self.tied_with_best),
             )
         if self.seeds:
             return t("But these settings cannot be told apart: more seeds would tell.")
         return t("But the runs cannot be told apart: the differences may be chance. More held-out records would tell.")
 
 
-def over_seeds(ranked: RunRanking, runs: Mapping[str, tuple[str, str]]) -> RunRanking:
+def rank_settings_over_seeds(ranked: RunRanking, runs: Mapping[str, tuple[str, str]]) -> RunRanking:
     """Rank settings instead of runs, paired by seed. `runs` maps each run's name to its settings and seed."""
     by_settings: dict[str, dict[str, float]] = {}
     for run in ranked.results:
         settings, seed = runs[run.name]
         by_settings.setdefault(settings, {})[seed] = run.value
-    anova = SeedAnova(by_settings, LEVEL, ranked.resolution)
+    anova = SeedAnova(by_settings, CONFIDENCE_LEVEL, ranked.resolution)
     lowest, highest = ranked.bounds
 
     results = []
@@ -670,9 +695,9 @@ def over_seeds(ranked: RunRanking, runs: Mapping[str, tuple[str, str]]) -> RunRa
         mean = float(np.mean(list(values.values())))
         margin = anova.mean_margin(settings)
         if margin is None:
-            results.append(Result(settings, mean, None, None))
+            results.append(RunResult(settings, mean, None, None))
         else:
-            results.append(Result(settings, mean, max(mean - margin, lowest), min(mean + margin, highest)))
+            results.append(RunResult(settings, mean, max(mean - margin, lowest), min(mean + margin, highest)))
     ascending = ranked.results[0].value < ranked.results[-1].value
     results.sort(key=lambda result: result.value, reverse=not ascending)
 
@@ -683,5 +708,5 @@ def over_seeds(ranked: RunRanking, runs: Mapping[str, tuple[str, str]]) -> RunRa
         margin = anova.difference_margin(result.name, best.name)
         if margin is not None:
             low, high = max(difference - margin, -span), min(difference + margin, span)
-            gaps[result.name] = Gap(difference, low, high, by_prompt=True)
+            gaps[result.name] = ResultDifference(difference, low, high, by_prompt=True)
     return replace(ranked, results=results, seeds=min(map(len, by_settings.values())), seed_gaps=gaps)

@@ -22,8 +22,8 @@ from typing import Any
 
 from rich.console import Console
 
-from preftune.cli.preload import forget_allocator
-from preftune.config.rollout import PLACED, VllmConfig
+from preftune.cli.preload import unset_allocator_variables
+from preftune.config.rollout import SAMPLER_URLS_VARIABLE, VllmConfig
 from preftune.config.run import ClusterConfig, RunConfig
 from preftune.errors import UserError
 from preftune.language import listed, t
@@ -31,18 +31,21 @@ from preftune.runs.device import CPU
 from preftune.runs.packages import import_package
 from preftune.runs.signals import GracefulStop
 from preftune.sampling import launch
-from preftune.sampling.engine import cache_size
+from preftune.sampling.engine import choose_cache_bytes
 
-GRACE = 20.0
+GRACE_SECONDS = 20.0
 """Seconds that the remaining processes get to exit after one has failed."""
-SAVED = (0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
+CLEAN_EXIT_CODES = (0, 128 + signal.SIGINT, 128 + signal.SIGTERM)
 """Exit codes of a trainer that has saved its work."""
-AGAIN = t("Run the same command again to continue.")
-ALONE = {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0"}
+RESUME_HINT = t("Run the same command again to continue.")
+SINGLE_NODE_ENV = {
+    "RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0",
+    "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
+}
 """Environment for a single-node run. Without it, Ray and PyTorch listen on interfaces other than loopback."""
 
 
-class Place:
+class ProcessActor:
     """A Ray actor that runs one trainer or vLLM server on the node where it was placed."""
 
     def __init__(self) -> None:
@@ -80,16 +83,16 @@ class Place:
     def sample(self, config: VllmConfig, model: str, precision: str, cache_bytes: int, address: str) -> Iterator[str]:
         """Serve `model` with vLLM at `address`, or on a Unix socket. Yields its address, then why it exited."""
         from preftune.runs.device import compute_dtype, find_device
-        from preftune.sampling.server import Child
+        from preftune.sampling.server import VllmProcess
 
         dtype = str(compute_dtype(precision, find_device())).removeprefix("torch.")
-        with contextlib.closing(Child(config, dtype, cache_bytes, address)) as server:
+        with contextlib.closing(VllmProcess(config, dtype, cache_bytes, address)) as server:
             server.require()
             server.start(model)
             yield server.address
             while server.alive and not self._stopped.wait(0.5):
                 pass
-            yield server.last_words()
+            yield server.read_exit_reason()
 
     def stop(self, number: int) -> None:
         """Stop the vLLM server, or send the signal `number` to the trainer."""
@@ -99,11 +102,11 @@ class Place:
                 os.killpg(self._process.pid, number)
 
 
-def train(words: Sequence[str], config: RunConfig, console: Console) -> int:
+def train_with_ray(words: Sequence[str], config: RunConfig, console: Console) -> int:
     """Run `preftune train WORDS` on the processes that `config.cluster` requests, and return the exit code."""
     cluster = config.cluster
     assert cluster is not None
-    forget_allocator()
+    unset_allocator_variables()
     servers = ""
     if cluster.samplers:
         servers = t(", vLLM servers: {samplers} (they may take minutes)", cluster.samplers)
@@ -112,10 +115,10 @@ def train(words: Sequence[str], config: RunConfig, console: Console) -> int:
         soft_wrap=True,
         highlight=False,
     )
-    with _ray(cluster) as ray:
-        actors = _places(ray, cluster, config.device, console)
+    with _connect_ray(cluster) as ray:
+        actors = _create_actors(ray, cluster, config.device, console)
         hosts = ray.get([actor.address.remote() for actor in actors])
-        run = _Run(ray, console, actors[: cluster.trainers], actors[cluster.trainers :])
+        run = _ClusterRun(ray, console, actors[: cluster.trainers], actors[cluster.trainers :])
         parent = Path(config.output).resolve().parent  # visible to all nodes
         parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=parent, prefix=".preftune-") as scratch, GracefulStop(notice="") as stop:
@@ -133,7 +136,7 @@ def train(words: Sequence[str], config: RunConfig, console: Console) -> int:
 
 
 @contextlib.contextmanager
-def _ray(cluster: ClusterConfig) -> Iterator[Any]:
+def _connect_ray(cluster: ClusterConfig) -> Iterator[Any]:
     """Yield the `ray` module, connected to the cluster or to a local instance started for this run."""
     fix = "Start one with `ray start --head`, or leave cluster.address out."
     if cluster.address not in (None, "auto"):
@@ -147,7 +150,7 @@ def _ray(cluster: ClusterConfig) -> Iterator[Any]:
     # Ray reads these variables on import.
     os.environ["RAY_USAGE_STATS_ENABLED"] = "0"
     if cluster.address is None:
-        os.environ.update(ALONE)
+        os.environ.update(SINGLE_NODE_ENV)
     ray = import_package("ray", "cluster", extra="cluster")
     local_options: dict[str, Any] = {}
     if cluster.address is None:
@@ -164,7 +167,7 @@ def _ray(cluster: ClusterConfig) -> Iterator[Any]:
         ray.shutdown()
 
 
-def _places(ray: Any, cluster: ClusterConfig, device: str, console: Console) -> list[Any]:
+def _create_actors(ray: Any, cluster: ClusterConfig, device: str, console: Console) -> list[Any]:
     """Create one actor per process, trainers first. Each gets dedicated GPUs if the cluster has any."""
     from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
@@ -189,7 +192,7 @@ def _places(ray: Any, cluster: ClusterConfig, device: str, console: Console) -> 
     if not group.wait(10):
         console.print("Waiting until the cluster has room for all processes", soft_wrap=True)
         ray.get(group.ready())
-    actor_class = ray.remote(Place)
+    actor_class = ray.remote(ProcessActor)
     return [
         actor_class.options(
             num_cpus=1,
@@ -201,7 +204,7 @@ def _places(ray: Any, cluster: ClusterConfig, device: str, console: Console) -> 
     ]
 
 
-class _Run:
+class _ClusterRun:
     """Starts and supervises the processes of a run, and forwards the trainers' output to the console."""
 
     def __init__(self, ray: Any, console: Console, trainers: Sequence[Any], samplers: Sequence[Any]) -> None:
@@ -215,13 +218,13 @@ class _Run:
 
     def sample(self, config: RunConfig, addresses: Sequence[str], scratch: Path) -> None:
         """Start the vLLM servers. They take minutes to come up."""
-        from preftune.models.load import load_tokenizer, locate
-        from preftune.sampling.responder import plain_folder
+        from preftune.models.load import load_tokenizer, locate_model
+        from preftune.sampling.responder import ensure_safetensors_folder
 
         rollout = config.rollout  # type: ignore[attr-defined]
         gpus = config.cluster.gpus_per_sampler  # type: ignore[union-attr]
-        source = locate(config.model)
-        model = plain_folder(source, load_tokenizer(source), scratch)
+        source = locate_model(config.model)
+        model = ensure_safetensors_folder(source, load_tokenizer(source), scratch)
         arguments = [*rollout.vllm.arguments]
         if gpus > 1:
             arguments += ["--tensor-parallel-size", str(gpus)]
@@ -233,7 +236,7 @@ class _Run:
         settings = rollout.vllm.model_copy(update={"python": python, "arguments": tuple(arguments)})
         for actor, address in zip(self.samplers, addresses, strict=True):
             call = actor.sample.options(num_returns="streaming")
-            lines = call.remote(settings, model, config.precision, cache_size(rollout.cache_gb, CPU), address)
+            lines = call.remote(settings, model, config.precision, choose_cache_bytes(rollout.cache_gb, CPU), address)
             try:
                 self._addresses.append(self.ray.get(next(lines)))
             except self.ray.exceptions.RayTaskError as error:
@@ -247,7 +250,7 @@ class _Run:
             "WORLD_SIZE": len(hosts),
             "MASTER_ADDR": machines[0],
             "MASTER_PORT": hosts[0][1],
-            PLACED: " ".join(self._addresses),
+            SAMPLER_URLS_VARIABLE: " ".join(self._addresses),
         }
         for rank, (actor, machine) in enumerate(zip(self.trainers, machines, strict=True)):
             # LOCAL_RANK is always 0, because each trainer sees only its assigned GPU.
@@ -278,19 +281,19 @@ class _Run:
                 running -= 1
             else:
                 self._send(signal.SIGTERM)
-            if is_trainer and outcome in SAVED:
+            if is_trainer and outcome in CLEAN_EXIT_CODES:
                 code = code or int(outcome)
                 continue
-            if code in SAVED:
+            if code in CLEAN_EXIT_CODES:
                 code = 1
-                deadline = time.monotonic() + GRACE
+                deadline = time.monotonic() + GRACE_SECONDS
             if isinstance(outcome, int) and outcome < 128:  # the process has already printed its error
                 code = outcome
             else:
-                failures.append(_end_of(title, outcome))
+                failures.append(_describe_exit(title, outcome))
         if failures:
-            self._print(t("{ended}. {again}", listed(failures, ", and "), AGAIN))
-        if stop.requested and code in SAVED[1:]:
+            self._print(t("{ended}. {again}", listed(failures, ", and "), RESUME_HINT))
+        if stop.requested and code in CLEAN_EXIT_CODES[1:]:
             return 128 + stop.requested
         return code
 
@@ -300,7 +303,7 @@ class _Run:
         for actor in self.samplers:
             actor.stop.remote(signal.SIGTERM)
         for thread in self._threads:
-            thread.join(launch.GRACE + 5)
+            thread.join(launch.GRACE_SECONDS + 5)
 
     def _send(self, signal_number: int) -> None:
         for actor in self.trainers:
@@ -329,7 +332,7 @@ class _Run:
         self.console.print(line, soft_wrap=True, markup=False, highlight=False)
 
 
-def _end_of(title: str, outcome: str | int | None) -> str:
+def _describe_exit(title: str, outcome: str | int | None) -> str:
     """Describe how a process ended. `outcome` is an exit code, a server's exit reason, or None for a lost node."""
     if outcome is None:
         return t("{process} was lost with its machine", title)

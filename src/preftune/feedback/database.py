@@ -24,7 +24,7 @@ from sqlalchemy.pool import StaticPool
 
 from preftune.errors import UserError
 from preftune.feedback.schema import (
-    VERSION,
+    SCHEMA_VERSION,
     events,
     guidelines,
     items,
@@ -37,12 +37,12 @@ from preftune.feedback.schema import (
 )
 from preftune.language import t
 
-FILE = "feedback.sqlite"
-_POSTGRES = re.compile("^postgres://")
+DATABASE_FILE = "feedback.sqlite"
+_POSTGRES_SCHEME = re.compile("^postgres://")
 """The URL scheme that hosting services use."""
-SAFE_WAL = (3, 51, 3)
+MIN_WAL_VERSION = (3, 51, 3)
 """Older versions of SQLite can corrupt a write-ahead log when two connections write at once."""
-LOCK = 0x70726566
+ADVISORY_LOCK_ID = 0x70726566
 """The id of the project's advisory lock in PostgreSQL."""
 SPLIT_SETTING = "split"
 """The setting that holds the project's train/held-out split rule. Projects from older releases do not have it."""
@@ -63,13 +63,15 @@ def open_database(project: str) -> Engine:
             _migrate(connection, project)
     except DatabaseError as error:
         reason = str(error.orig).strip().splitlines()[0]
-        raise UserError(t("the feedback database cannot be opened: {reason}", reason), where=_shown(project)) from None
+        raise UserError(
+            t("the feedback database cannot be opened: {reason}", reason), where=_redact_address(project)
+        ) from None
     return engine
 
 
-def open_existing(project: str) -> Engine:
+def open_existing_database(project: str) -> Engine:
     """Like `open_database`, but raise UserError if the folder has no project."""
-    if "://" not in project and not _file(project).is_file():
+    if "://" not in project and not _database_file(project).is_file():
         raise UserError(
             "there is no feedback project in this folder",
             where=project,
@@ -78,48 +80,48 @@ def open_existing(project: str) -> Engine:
     return open_database(project)
 
 
-def address_of(engine: Engine) -> str:
+def get_project_address(engine: Engine) -> str:
     """Return the project's address for a command line. A password goes into the environment instead, as PGPASSWORD."""
     url = engine.url
     if url.get_backend_name() == "sqlite":
         file = Path(str(url.database))
-        return str(file.parent if file.name == FILE else file)
+        return str(file.parent if file.name == DATABASE_FILE else file)
     if url.password:
         os.environ["PGPASSWORD"] = str(url.password)
     return url._replace(drivername="postgresql", password=None).render_as_string(hide_password=False)
 
 
 @contextmanager
-def exclusive(engine: Engine) -> Iterator[Connection]:
+def locked_transaction(engine: Engine) -> Iterator[Connection]:
     """Open a transaction that holds the project-wide lock."""
     with engine.begin() as connection:
-        lock(connection)
+        acquire_project_lock(connection)
         yield connection
 
 
-def lock(connection: Connection) -> None:
+def acquire_project_lock(connection: Connection) -> None:
     """Block until this transaction holds the project-wide lock. In SQLite, every transaction has the write lock."""
     if connection.dialect.name == "postgresql":
-        connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({LOCK})")
+        connection.exec_driver_sql(f"SELECT pg_advisory_xact_lock({ADVISORY_LOCK_ID})")
 
 
-def insert_new(connection: Connection, table: Table) -> Any:
+def build_dialect_insert(connection: Connection, table: Table) -> Any:
     """Build a dialect-specific INSERT, which supports `on_conflict_do_nothing`."""
     dialect = sqlite if connection.dialect.name == "sqlite" else postgresql
     return dialect.insert(table)
 
 
-def secret_key(engine: Engine) -> bytes:
+def get_secret_key(engine: Engine) -> bytes:
     """Return the project's secret, from which random display orders are derived."""
-    return bytes.fromhex(random_setting(engine, "secret", 32))
+    return bytes.fromhex(get_or_create_random_setting(engine, "secret", 32))
 
 
-def project_id(engine: Engine) -> str:
+def get_project_id(engine: Engine) -> str:
     """Return the id by which records and runs refer to the project, wherever it is stored."""
-    return random_setting(engine, "id", 8)
+    return get_or_create_random_setting(engine, "id", 8)
 
 
-def changes(engine: Engine) -> tuple[int | None, ...]:
+def get_change_marker(engine: Engine) -> tuple[int | None, ...]:
     """Return a value that changes with every new vote, and with every change to which votes count."""
     newest = [func.max(table.c.id) for table in (judgements, events, guidelines)]
     removed = [
@@ -132,7 +134,7 @@ def changes(engine: Engine) -> tuple[int | None, ...]:
         return tuple(connection.execute(select(*subqueries)).one())
 
 
-def setting(engine: Engine, name: str) -> str | None:
+def get_setting(engine: Engine, name: str) -> str | None:
     """Return a project setting, or None if it is not set."""
     with engine.connect() as connection:
         return connection.scalar(select(settings.c.value).where(settings.c.name == name))
@@ -141,18 +143,18 @@ def setting(engine: Engine, name: str) -> str | None:
 def set_setting(engine: Engine, name: str, value: str) -> None:
     """Store a project setting, replacing any previous value."""
     with engine.begin() as connection:
-        new = insert_new(connection, settings).values(name=name, value=value)
+        new = build_dialect_insert(connection, settings).values(name=name, value=value)
         connection.execute(new.on_conflict_do_update(index_elements=["name"], set_={"value": value}))
 
 
-def random_setting(engine: Engine, name: str, size: int) -> str:
+def get_or_create_random_setting(engine: Engine, name: str, size: int) -> str:
     """Return a setting that is generated from `size` random bytes on first use."""
     stored = select(settings.c.value).where(settings.c.name == name)
     with engine.begin() as connection:
         value = connection.scalar(stored)
         if value is None:  # another process may be generating one at the same time
             row = {"name": name, "value": secrets.token_hex(size)}
-            connection.execute(insert_new(connection, settings).values(row).on_conflict_do_nothing())
+            connection.execute(build_dialect_insert(connection, settings).values(row).on_conflict_do_nothing())
             value = connection.scalars(stored).one()
     return value
 
@@ -160,19 +162,21 @@ def random_setting(engine: Engine, name: str, size: int) -> str:
 def _engine(project: str) -> Engine:
     if "://" in project:
         try:
-            url = make_url(_POSTGRES.sub("postgresql://", project))
+            url = make_url(_POSTGRES_SCHEME.sub("postgresql://", project))
         except ArgumentError:
             raise UserError(
-                "not a database URL", where=_shown(project), fix="Write postgresql://user@host/name, or a folder."
+                "not a database URL",
+                where=_redact_address(project),
+                fix="Write postgresql://user@host/name, or a folder.",
             ) from None
         if url.get_backend_name() != "postgresql":
             raise UserError(
                 t("{database} is not supported", url.get_backend_name()),
-                where=_shown(project),
+                where=_redact_address(project),
                 fix="Give a folder or postgresql://...",
             )
         return create_engine(url.set(drivername="postgresql+psycopg"), pool_pre_ping=True, pool_timeout=120)
-    file = _file(project)
+    file = _database_file(project)
     file.parent.mkdir(parents=True, exist_ok=True)
     single_connection = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 120}  # the pool's queue is fair
     engine = create_engine(f"sqlite:///{file}", connect_args={"timeout": 30}, **single_connection)
@@ -181,15 +185,15 @@ def _engine(project: str) -> Engine:
     return engine
 
 
-def _file(project: str) -> Path:
+def _database_file(project: str) -> Path:
     """Return the SQLite file in a project's folder, or `project` itself if it is a backup file."""
-    return Path(project) if Path(project).is_file() else Path(project) / FILE
+    return Path(project) if Path(project).is_file() else Path(project) / DATABASE_FILE
 
 
 def _configure_sqlite(connection: Any, record: Any) -> None:
     """Configure a connection so that every commit is on disk before it is acknowledged."""
     connection.isolation_level = None  # `_begin_immediate` starts transactions, not the driver
-    mode = "WAL" if sqlite3.sqlite_version_info >= SAFE_WAL else "TRUNCATE"
+    mode = "WAL" if sqlite3.sqlite_version_info >= MIN_WAL_VERSION else "TRUNCATE"
     for pragma in (f"journal_mode={mode}", "synchronous=FULL", "foreign_keys=ON"):
         connection.execute(f"PRAGMA {pragma}").close()
 
@@ -204,7 +208,7 @@ def _migrate(connection: Connection, project: str) -> None:
     if inspect(connection).has_table("alembic_version"):
         version = connection.scalar(text("SELECT version_num FROM alembic_version"))
     connection.rollback()
-    if version == VERSION:
+    if version == SCHEMA_VERSION:
         return
     from alembic import command  # slow to import, and rarely needed
     from alembic.config import Config
@@ -215,24 +219,28 @@ def _migrate(connection: Connection, project: str) -> None:
     config.attributes["connection"] = connection
     if version and version not in {script.revision for script in ScriptDirectory.from_config(config).walk_revisions()}:
         raise UserError(
-            "the project was made by a newer version of Preftune", where=_shown(project), fix="Update Preftune."
+            "the project was made by a newer version of Preftune",
+            where=_redact_address(project),
+            fix="Update Preftune.",
         )
     command.upgrade(config, "head")
     if version is None:
         with connection.begin():
             connection.execute(
-                insert_new(connection, settings).values(name=SPLIT_SETTING, value="first_turn").on_conflict_do_nothing()
+                build_dialect_insert(connection, settings)
+                .values(name=SPLIT_SETTING, value="first_turn")
+                .on_conflict_do_nothing()
             )
 
 
-def _shown(project: str) -> str:
+def _redact_address(project: str) -> str:
     """Return the project's address for messages, with any password hidden."""
     if "://" not in project:
         return project
     return make_url(project).render_as_string(hide_password=True)
 
 
-def backup(engine: Engine, file: Path) -> None:
+def back_up_database(engine: Engine, file: Path) -> None:
     """Copy the database to a new file that can be opened as a project.
 
     Raises UserError if the file exists, and for PostgreSQL.
@@ -247,11 +255,11 @@ def backup(engine: Engine, file: Path) -> None:
     part = file.with_name(file.name + ".part")
     part.unlink(missing_ok=True)
     with closing(sqlite3.connect(part)) as copy:
-        _copy(engine, copy)
+        _copy_database(engine, copy)
     os.replace(part, file)
 
 
-def snapshot(engine: Engine) -> Engine:
+def snapshot_database(engine: Engine) -> Engine:
     """Return an in-memory copy of a SQLite project without its images, because a long read would block all writers."""
     if engine.dialect.name != "sqlite":
         return engine
@@ -259,21 +267,21 @@ def snapshot(engine: Engine) -> Engine:
     with engine.connect() as connection:
         has_pictures = connection.scalar(select(pictures.c.name).limit(1)) is not None
     if has_pictures:
-        _copy_texts(engine, copy)
+        _copy_without_images(engine, copy)
     else:
-        _copy(engine, copy)
+        _copy_database(engine, copy)
     return create_engine("sqlite://", creator=lambda: copy, poolclass=StaticPool)
 
 
-def _copy(engine: Engine, copy: sqlite3.Connection) -> None:
-    project_id(engine)  # generate the id in the original if it has none yet, so that the copy gets the same one
+def _copy_database(engine: Engine, copy: sqlite3.Connection) -> None:
+    get_project_id(engine)  # generate the id in the original if it has none yet, so that the copy gets the same one
     with closing(sqlite3.connect(str(engine.url.database), timeout=30)) as source:
         source.backup(copy)
 
 
-def _copy_texts(engine: Engine, copy: sqlite3.Connection) -> None:
+def _copy_without_images(engine: Engine, copy: sqlite3.Connection) -> None:
     """Copy all tables except the images, which can be a thousand times larger."""
-    project_id(engine)
+    get_project_id(engine)
     copy.execute("ATTACH ? AS project", (str(engine.url.database),))
     copy.execute("BEGIN")
     parts = copy.execute(
@@ -289,7 +297,7 @@ def _copy_texts(engine: Engine, copy: sqlite3.Connection) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Event:
+class AuditEvent:
     """An entry of the audit log."""
 
     id: int
@@ -300,12 +308,12 @@ class Event:
     time: float
 
 
-def log(connection: Connection, person: int | None, what: str, details: dict[str, Any]) -> None:
+def log_event(connection: Connection, person: int | None, what: str, details: dict[str, Any]) -> None:
     """Add an entry to the audit log. In `details`, the values of `person`, `link` and `task` may be ids."""
     connection.execute(insert(events).values(person=person, what=what, details=details, created=time.time()))
 
 
-def newest_events(engine: Engine, before: int | None = None, count: int = 100) -> list[Event]:
+def list_recent_events(engine: Engine, before: int | None = None, count: int = 100) -> list[AuditEvent]:
     """Return the newest audit log entries, or those older than the entry `before`."""
     query = select(events).order_by(events.c.id.desc()).limit(count)
     if before is not None:
@@ -318,12 +326,12 @@ def newest_events(engine: Engine, before: int | None = None, count: int = 100) -
         rows = connection.execute(query).all()
     known = {"person": names["persons"], "link": names["links"], "task": names["tasks"]}
     return [
-        Event(row.id, known["person"].get(row.person), row.what, _readable(row.details, known), row.created)
+        AuditEvent(row.id, known["person"].get(row.person), row.what, _format_details(row.details, known), row.created)
         for row in rows
     ]
 
 
-def _readable(details: Mapping[str, Any], names: Mapping[str, Mapping[Any, str]]) -> dict[str, str]:
+def _format_details(details: Mapping[str, Any], names: Mapping[str, Mapping[Any, str]]) -> dict[str, str]:
     """Format an entry's details, with names in place of ids. A batch's internal `key` and `reading` are omitted."""
     formatted = {}
     for key, value in details.items():
@@ -335,30 +343,30 @@ def _readable(details: Mapping[str, Any], names: Mapping[str, Mapping[Any, str]]
     return formatted
 
 
-def is_small(engine: Engine) -> bool:
+def is_small_project(engine: Engine) -> bool:
     """Return whether the project has few enough annotations to read them in the server's process."""
     with engine.connect() as connection:
         return (connection.scalar(select(func.max(judgements.c.id))) or 0) <= FEW
 
 
-def start_beside(function: Callable[..., Any], engine: Engine, *words: str) -> subprocess.Popen[bytes]:
+def start_in_worker(function: Callable[..., Any], engine: Engine, *words: str) -> subprocess.Popen[bytes]:
     """Start `function(engine, *words)` in a worker process with a lower priority than the server."""
-    entry_point = called_beside.__name__
+    entry_point = worker_main.__name__
     command = f"from {__name__} import {entry_point}; {entry_point}()"
     return subprocess.Popen(
-        [sys.executable, "-c", command, address_of(engine), function.__module__, function.__name__, *words]
+        [sys.executable, "-c", command, get_project_address(engine), function.__module__, function.__name__, *words]
     )
 
 
-def call_beside(function: Callable[..., Any], engine: Engine, *words: str) -> bool:
+def run_in_worker(function: Callable[..., Any], engine: Engine, *words: str) -> bool:
     """Run `function(engine, *words)`, in a worker process unless the project is small. Return whether it succeeded."""
-    if not is_small(engine):
-        return start_beside(function, engine, *words).wait() == 0
+    if not is_small_project(engine):
+        return start_in_worker(function, engine, *words).wait() == 0
     function(engine, *words)
     return True
 
 
-def called_beside() -> None:
+def worker_main() -> None:
     """Run the function that the command line names, on its project. This is the worker process's entry point."""
     if hasattr(os, "nice"):
         os.nice(10)

@@ -22,7 +22,7 @@ MONTHS = (
 )
 
 
-def written(day: date) -> str:
+def format_date(day: date) -> str:
     """Format a date for display, including the year only if it is not the current one."""
     text = t(MONTHS[day.month - 1], day=day.day)
     if day.year == date.today().year:

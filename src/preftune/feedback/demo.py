@@ -8,19 +8,19 @@ from sqlalchemy import Engine, select
 
 from preftune.data import formats
 from preftune.data.records import Example
-from preftune.feedback.database import secret_key
+from preftune.feedback.database import get_secret_key
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.people import create_account
 from preftune.feedback.schema import responses
-from preftune.feedback.tasks import extend, items_of
-from preftune.feedback.work import judge, next_work
+from preftune.feedback.tasks import examples_to_items, extend_task
+from preftune.feedback.work import assign_next_item, submit_annotation
 
-MODELS = {"model one": 0.0, "model two": 1.6, "model three": 3.2}
+MODEL_STRENGTHS = {"model one": 0.0, "model two": 1.6, "model three": 3.2}
 """Fictional models and their strengths in log-odds."""
 ANNOTATORS = tuple(f"Simulated {number}" for number in range(1, 9))
-EXAMPLE = "Example"
+EXAMPLE_TASK = "Example"
 """Name of the task with bundled pairs."""
-EXAMPLES = 20
+EXAMPLE_COUNT = 20
 """Number of pairs in that task."""
 GUIDELINE = """Choose the response that **helps** more.
 
@@ -30,20 +30,20 @@ GUIDELINE = """Choose the response that **helps** more.
 """
 
 
-def add_example(engine: Engine, by: int | None = None) -> int:
+def add_example_task(engine: Engine, by: int | None = None) -> int:
     """Add a task with a few bundled, unannotated pairs, and return its id."""
-    pairs = items_of(formats.read("sample:hh_pairs", limit=EXAMPLES).examples, "pair")
-    return extend(engine, EXAMPLE, "pair", pairs, guideline=GUIDELINE, source=EXAMPLE, by=by).task
+    pairs = examples_to_items(formats.read("sample:hh_pairs", limit=EXAMPLE_COUNT).examples, "pair")
+    return extend_task(engine, EXAMPLE_TASK, "pair", pairs, guideline=GUIDELINE, source=EXAMPLE_TASK, by=by).task
 
 
-def fill(engine: Engine, examples: list[Example], seed: int = 0) -> None:
+def fill_demo_project(engine: Engine, examples: list[Example], seed: int = 0) -> None:
     """Fill an empty project with pairs, most of them already annotated, and with one item of every other task kind."""
     rng = np.random.default_rng(seed)
-    secret = secret_key(engine)
+    secret = get_secret_key(engine)
     rows = []
     for example in examples:
         prompt = example.plain_prompt
-        names = rng.choice(list(MODELS), 2, replace=False)
+        names = rng.choice(list(MODEL_STRENGTHS), 2, replace=False)
         named = [(response.text, str(name)) for response, name in zip(example.responses, names, strict=False)]
         rows.append(Item(prompt, named))
     task = add_task(engine, "Which answer is better?", "pair", overlap=3, guideline=GUIDELINE)
@@ -54,14 +54,16 @@ def fill(engine: Engine, examples: list[Example], seed: int = 0) -> None:
     for person, name in zip(people, ANNOTATORS, strict=True):
         careless = name == ANNOTATORS[-1]
         for _ in range(int(0.35 * len(rows))):
-            item = next_work(engine, person, secret, task)
+            item = assign_next_item(engine, person, secret, task)
             if item is None:
                 break
-            strength_a, strength_b = (MODELS[model[text]] for text in item.texts)
+            strength_a, strength_b = (MODEL_STRENGTHS[model[text]] for text in item.texts)
             chance = 0.5 if careless else float(expit(strength_a - strength_b))
             choice = str(rng.choice(["a", "b", "tie"], p=[0.9 * chance, 0.9 * (1 - chance), 0.1]))
             seconds = float(rng.gamma(4, 0.6 if careless else 5))
-            judge(engine, person, item.assignment, {"choice": choice}, f"demo-{person}-{item.assignment}", seconds)
+            submit_annotation(
+                engine, person, item.assignment, {"choice": choice}, f"demo-{person}-{item.assignment}", seconds
+            )
     _add_other_kinds(engine)
 
 

@@ -20,19 +20,19 @@ import numpy as np
 from sqlalchemy import Engine, func, select
 
 from preftune.data import formats, records
-from preftune.data.annotators import AnnotatorRating, leniency
-from preftune.data.facts import passages_in
-from preftune.data.formats.identity import without_facts
-from preftune.data.formats.reader import located
-from preftune.data.formats.turns import images_in
-from preftune.data.records import FACTS, Example, Message, Response, SpanLabel, StepLabel
-from preftune.data.tables.values import is_picture
+from preftune.data.annotators import AnnotatorRating, estimate_leniency
+from preftune.data.facts import get_context_passages
+from preftune.data.formats.identity import without_retrieved_context
+from preftune.data.formats.reader import resolve_image_paths
+from preftune.data.formats.turns import list_prompt_images
+from preftune.data.records import RETRIEVAL_KEY, Example, Message, Response, SpanLabel, StepLabel
+from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
 from preftune.feedback import pictures
-from preftune.feedback.database import open_existing, snapshot
-from preftune.feedback.judgements import COUNTS, SAID, Judgement, counted
-from preftune.feedback.kinds import marked, preferences, steps_of
-from preftune.feedback.new_items import COMPARED
+from preftune.feedback.database import open_existing_database, snapshot_database
+from preftune.feedback.judgements import ANNOTATION_JOIN, IS_COUNTED, Annotation, load_valid_annotations
+from preftune.feedback.kinds import format_span, iter_pairwise_outcomes, split_steps
+from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX
 from preftune.feedback.schema import tasks
 from preftune.home import cache_home
 from preftune.language import t
@@ -45,18 +45,18 @@ PRIOR_VOTES = 5
 """Prior on an annotator's reliability: this many pseudo-votes, three quarters of which agree with the majority."""
 LENIENCY_RIDGE = 2.0
 """Corresponds to a leniency with a standard deviation of 0.6 points, and rating noise of 0.85 points."""
-OWN_ANSWERS = "they are about answers of a model that was trained here"
-OUTDATED = "the guideline changed since"
-MORE = ("own_answers", "newest_guideline")
+OWN_ANSWERS_REASON = "they are about answers of a model that was trained here"
+OUTDATED_REASON = "the guideline changed since"
+EXPORT_OPTIONS = ("own_answers", "newest_guideline")
 """Options of `build_training_records` that can follow a project's name."""
 LETTERS = "abcdefghi"
-COLUMNS = ("annotator", "time", "seconds", "task", "choice", "better_model", "strength", "comment")
+LEADING_COLUMNS = ("annotator", "time", "seconds", "task", "choice", "better_model", "strength", "comment")
 """The first columns of a spreadsheet. Other labels and the annotated item follow."""
-_STARTS = re.compile(r"""^[=+\-@\t\r\n＝＋－＠]""")
-_INNER = re.compile(r"""([;\t\r\n])(?="*[=+\-@＝＋－＠])""")
+_FORMULA_START = re.compile(r"""^[=+\-@\t\r\n＝＋－＠]""")
+_EMBEDDED_FORMULA_START = re.compile(r"""([;\t\r\n])(?="*[=+\-@＝＋－＠])""")
 
 
-def records_of(
+def build_training_records(
     engine: Engine,
     task: str | None = None,
     aggregate: Aggregate = "soft",
@@ -69,39 +69,45 @@ def records_of(
     them: the next model would learn its predecessor's mistakes. With `newest_guideline`, votes made under an older
     guideline are excluded too.
     """
-    valid, unused = counted(engine, task)
+    valid, unused = load_valid_annotations(engine, task)
     kept = []
     filtered = Counter[str]()
     for annotation in valid:
-        if task is None and not own_answers and annotation.task.startswith(COMPARED):
-            filtered[OWN_ANSWERS] += 1
+        if task is None and not own_answers and annotation.task.startswith(MODEL_COMPARISON_PREFIX):
+            filtered[OWN_ANSWERS_REASON] += 1
         elif newest_guideline and annotation.is_outdated:
-            filtered[OUTDATED] += 1
+            filtered[OUTDATED_REASON] += 1
         else:
             kept.append(annotation)
-    examples, dropped = to_records(kept, aggregate)
+    examples, dropped = aggregate_annotations(kept, aggregate)
     return examples, unused + dropped + filtered
 
 
-def votes_on_own_answers(engine: Engine) -> int:
+def count_model_comparison_votes(engine: Engine) -> int:
     """Count the votes that `build_training_records` excludes unless `own_answers` is set."""
-    votes = select(func.count()).select_from(SAID).where(COUNTS, tasks.c.name.startswith(COMPARED, autoescape=True))
+    votes = (
+        select(func.count())
+        .select_from(ANNOTATION_JOIN)
+        .where(IS_COUNTED, tasks.c.name.startswith(MODEL_COMPARISON_PREFIX, autoescape=True))
+    )
     with engine.connect() as connection:
         return connection.scalar(votes) or 0
 
 
-def to_records(judgements: Sequence[Judgement], aggregate: Aggregate = "soft") -> tuple[list[Example], Counter[str]]:
+def aggregate_annotations(
+    judgements: Sequence[Annotation], aggregate: Aggregate = "soft"
+) -> tuple[list[Example], Counter[str]]:
     """Aggregate annotations into one record per item, and count the unused annotations by reason.
 
     Each record's `meta` names the project and the annotations that it was built from.
     """
     votes = [annotation for annotation in judgements if not annotation.is_verdict]
     verdicts = {annotation.item_id: [annotation] for annotation in judgements if annotation.is_verdict}
-    by_item = defaultdict[int, list[Judgement]](list)
+    by_item = defaultdict[int, list[Annotation]](list)
     for vote in votes:
         by_item[vote.item_id].append(vote)
-    reliability = reliabilities(with_majority(votes)) if aggregate == "weighted" else None
-    leniencies = _leniency(votes)
+    reliability = compute_reliability_weights(compute_majority_agreement(votes)) if aggregate == "weighted" else None
+    leniencies = _estimate_leniency(votes)
     examples = []
     unused = Counter[str]()
     if aggregate == "adjudicated" and verdicts:
@@ -112,24 +118,24 @@ def to_records(judgements: Sequence[Judgement], aggregate: Aggregate = "soft") -
     for item_id, item_votes in sorted(by_item.items()):
         match item_votes[0].kind:
             case "pair" | "rank":
-                result = _preferred(item_votes, aggregate, reliability, leniencies)
+                result = _aggregate_preferences(item_votes, aggregate, reliability, leniencies)
             case "rate":
-                result = _rated(item_votes, leniencies)
+                result = _aggregate_ratings(item_votes, leniencies)
             case "steps":
-                result = _stepwise(item_votes)
+                result = _aggregate_step_labels(item_votes)
             case "spans":
-                result = _marked(item_votes)
+                result = _aggregate_spans(item_votes)
             case _:
-                result = _written(item_votes)
+                result = _aggregate_written_responses(item_votes)
         if isinstance(result, str):
             unused[result] += len(item_votes)
             continue
         responses, comparisons = result
         item = item_votes[0].item
-        meta = {**item.meta, **_in_words(item_votes), "judgements": [vote.id for vote in item_votes]}
+        meta = {**item.meta, **_collect_text_feedback(item_votes), "judgements": [vote.id for vote in item_votes]}
         examples.append(
             Example(
-                pictures.as_prompt(item.prompt),
+                pictures.from_stored_prompt(item.prompt),
                 responses,
                 id=f"item-{item_id}",
                 comparisons=comparisons,
@@ -140,7 +146,7 @@ def to_records(judgements: Sequence[Judgement], aggregate: Aggregate = "soft") -
     return examples, unused
 
 
-def _in_words(votes: Sequence[Judgement]) -> dict[str, str]:
+def _collect_text_feedback(votes: Sequence[Annotation]) -> dict[str, str]:
     """Collect an item's natural-language feedback: the comments, one per line, and the last corrected response."""
     feedback = {}
     comments = "\n".join(dict.fromkeys(" ".join(vote.comment.split()) for vote in votes if vote.comment))
@@ -155,7 +161,7 @@ def _in_words(votes: Sequence[Judgement]) -> dict[str, str]:
     return feedback
 
 
-def aggregate_of(name: str, where: str) -> Aggregate:
+def parse_aggregation(name: str, where: str) -> Aggregate:
     """Return the aggregation method with this name. Raises UserError if there is none."""
     way: Aggregate
     for way in get_args(Aggregate):
@@ -178,34 +184,34 @@ def read_project(place: str) -> list[Example]:
     """
     project, _, suffix = place.partition("#")
     options = [word.strip().replace("-", "_") for word in suffix.split(",") if word.strip()]
-    aggregate = aggregate_of(next((word for word in options if word not in MORE), "soft"), project)
-    engine = open_existing(project)
-    flags = {word: True for word in options if word in MORE}
-    examples, unused = records_of(snapshot(engine), None, aggregate, **flags)
-    if not examples and unused[OWN_ANSWERS]:
+    aggregate = parse_aggregation(next((word for word in options if word not in EXPORT_OPTIONS), "soft"), project)
+    engine = open_existing_database(project)
+    flags = {word: True for word in options if word in EXPORT_OPTIONS}
+    examples, unused = build_training_records(snapshot_database(engine), None, aggregate, **flags)
+    if not examples and unused[OWN_ANSWERS_REASON]:
         fix = "To learn from them all the same, write #own_answers behind the project."
         raise UserError("all votes here are about answers of a model that was trained here", where=project, fix=fix)
     if not examples:
         raise UserError("nobody has judged anything here yet", where=project, fix="Open the app: preftune app")
-    pictures.write(engine, examples, cache_home())
+    pictures.export_images(engine, examples, cache_home())
     usable = []
     for example in examples:
-        resolved = located(example, cache_home()) if images_in(example.prompt) else example
+        resolved = resolve_image_paths(example, cache_home()) if list_prompt_images(example.prompt) else example
         if isinstance(resolved, Example):
             usable.append(resolved)
     return usable
 
 
-Built = tuple[tuple[Response, ...], tuple[records.Comparison, ...]] | str
+AggregatedItem = tuple[tuple[Response, ...], tuple[records.Comparison, ...]] | str
 """The responses and comparisons of a record, or the reason why there is no record."""
 
 
-def _preferred(
-    votes: Sequence[Judgement],
+def _aggregate_preferences(
+    votes: Sequence[Annotation],
     aggregate: Aggregate,
     reliability: Mapping[str, float] | None,
     leniencies: Mapping[tuple[str, str, str], float],
-) -> Built:
+) -> AggregatedItem:
     """Aggregate pairs and rankings into comparisons, keeping any ratings of the responses.
 
     An annotator's corrected response is preferred over all responses that they saw.
@@ -213,13 +219,13 @@ def _preferred(
     comparisons = [
         records.Comparison(i, j, outcome, vote.value.get("strength"), vote.annotator)
         for vote in votes
-        for i, j, outcome in preferences(vote.kind, vote.value)
+        for i, j, outcome in iter_pairwise_outcomes(vote.kind, vote.value)
     ]
     if aggregate != "soft":
         comparisons = _pool_comparisons(comparisons, aggregate, reliability)
     rating_votes = [vote for vote in votes if "scores" in vote.value]
-    bad_responses = _spoilt(votes)
-    responses = _rated(votes, leniencies)[0] if rating_votes else _as_given(votes)
+    bad_responses = _find_bad_responses(votes)
+    responses = _aggregate_ratings(votes, leniencies)[0] if rating_votes else _build_responses(votes)
     for index, comparison in enumerate(comparisons):
         winner = comparison.first if comparison.outcome > 0.5 else comparison.second
         if winner in bad_responses:
@@ -234,7 +240,7 @@ def _preferred(
             comparisons.append(records.Comparison(number, shown, 1.0, None, correction.meta["annotator"]))
     all_tied = all(comparison.outcome == 0.5 for comparison in comparisons)
     has_scores = any(response.score is not None for response in responses)
-    if all_tied and not _in_words(votes) and not has_scores:
+    if all_tied and not _collect_text_feedback(votes) and not has_scores:
         if any(vote.value.get("both_bad") for vote in votes):
             return "somebody called both answers bad"
         return "no response was preferred over another"
@@ -260,12 +266,12 @@ def _pool_comparisons(
     return pooled
 
 
-def _rated(
-    votes: Sequence[Judgement], leniencies: Mapping[tuple[str, str, str], float]
+def _aggregate_ratings(
+    votes: Sequence[Annotation], leniencies: Mapping[tuple[str, str, str], float]
 ) -> tuple[tuple[Response, ...], tuple[records.Comparison, ...]]:
     """Average ratings over annotators after subtracting each one's leniency. Responses labeled bad get no score."""
     rated = []
-    for number, response in enumerate(_as_given(votes)):
+    for number, response in enumerate(_build_responses(votes)):
         if response.label is False:
             rated.append(response)
             continue
@@ -280,39 +286,39 @@ def _rated(
     return tuple(rated), ()
 
 
-def _stepwise(votes: Sequence[Judgement]) -> Built:
+def _aggregate_step_labels(votes: Sequence[Annotation]) -> AggregatedItem:
     """Label each step by majority vote. A tie goes to the first label, so that existing projects export as before."""
     labels_by_step = zip(*(vote.value["labels"] for vote in votes), strict=True)
     steps = []
-    for text, labels in zip(steps_of(votes[0].texts[0]), labels_by_step, strict=True):
+    for text, labels in zip(split_steps(votes[0].texts[0]), labels_by_step, strict=True):
         modes = multimode(label for label in labels if label is not None)
         steps.append(StepLabel(text, float(modes[0]) if modes else None))
     if all(step.label is None for step in steps):
         return "no step has a label"
-    return (replace(_as_given(votes)[0], steps=tuple(steps)),), ()
+    return (replace(_build_responses(votes)[0], steps=tuple(steps)),), ()
 
 
-def _marked(votes: Sequence[Judgement]) -> Built:
+def _aggregate_spans(votes: Sequence[Annotation]) -> AggregatedItem:
     """Collect all annotators' spans, each worth its weight divided by the number of annotators.
 
     Bounding boxes in an image go into the response's `meta`.
     """
-    response = _as_given(votes)[0]
+    response = _build_responses(votes)[0]
     weighted = [(span, span.get("weight", 1) / len(votes)) for vote in votes for span in vote.value["spans"]]
-    if is_picture(response.text):
+    if is_project_image(response.text):
         boxes = [{**span, "value": value} for span, value in weighted]
         return (replace(response, meta={**response.meta, "frames": boxes}),), ()
     spans = tuple(SpanLabel(span["start"], span["end"], span["category"], value) for span, value in weighted)
     return (replace(response, spans=spans),), ()
 
 
-def _written(votes: Sequence[Judgement]) -> Built:
+def _aggregate_written_responses(votes: Sequence[Annotation]) -> AggregatedItem:
     """Collect written responses (demonstrations). An edited response ranks above its original."""
     written = [Response(vote.value["text"], rank=1, meta={"annotator": vote.annotator}) for vote in votes]
     written_texts = {_normalize_form_text(response.text) for response in written}
     originals = [
         replace(response, rank=2)
-        for response in _as_given(votes)
+        for response in _build_responses(votes)
         if _normalize_form_text(response.text) not in written_texts
     ]
     return (*written, *originals), ()
@@ -323,15 +329,15 @@ def _normalize_form_text(text: str) -> str:
     return text.replace("\r\n", "\n").strip()
 
 
-def _as_given(votes: Sequence[Judgement]) -> tuple[Response, ...]:
+def _build_responses(votes: Sequence[Annotation]) -> tuple[Response, ...]:
     """Return the item's responses.
 
     A response that must never be trained on as a good one has the label False. `meta["invented"]` is the share of
     annotators who flagged it as a hallucination.
     """
     item = votes[0].item
-    flags = _marked_as_invented(votes)
-    bad_responses = _spoilt(votes)
+    flags = _count_hallucination_flags(votes)
+    bad_responses = _find_bad_responses(votes)
     truncated = item.meta.get("cut", ())
     responses = []
     for number, (text, model) in enumerate(item.responses):
@@ -345,18 +351,18 @@ def _as_given(votes: Sequence[Judgement]) -> tuple[Response, ...]:
     return tuple(responses)
 
 
-def _marked_as_invented(votes: Sequence[Judgement]) -> Counter[int]:
+def _count_hallucination_flags(votes: Sequence[Annotation]) -> Counter[int]:
     return Counter(number for vote in votes for number in vote.value.get("invented", ()))
 
 
-def _spoilt(votes: Sequence[Judgement]) -> set[int]:
+def _find_bad_responses(votes: Sequence[Annotation]) -> set[int]:
     """Return the responses that must not be learned: anyone called them bad, or a majority flagged a hallucination."""
     if any(vote.value.get("both_bad") for vote in votes):
         return set(range(len(votes[0].texts)))
-    return {number for number, count in _marked_as_invented(votes).items() if 2 * count > len(votes)}
+    return {number for number, count in _count_hallucination_flags(votes).items() if 2 * count > len(votes)}
 
 
-def _leniency(votes: Sequence[Judgement]) -> dict[tuple[str, str, str], float]:
+def _estimate_leniency(votes: Sequence[Annotation]) -> dict[tuple[str, str, str], float]:
     """Estimate rater bias: how far an annotator's ratings lie above other ratings of the same responses.
 
     The result is keyed by task, attribute and annotator, because each task has a separate scale.
@@ -369,11 +375,11 @@ def _leniency(votes: Sequence[Judgement]) -> dict[tuple[str, str, str], float]:
     return {
         (task, attribute, annotator): value
         for (task, attribute), group in ratings.items()
-        for annotator, value in leniency(group, LENIENCY_RIDGE).items()
+        for annotator, value in estimate_leniency(group, LENIENCY_RIDGE).items()
     }
 
 
-def reliabilities(agreed: Mapping[str, Sequence[float]]) -> Mapping[str, float]:
+def compute_reliability_weights(agreed: Mapping[str, Sequence[float]]) -> Mapping[str, float]:
     """Return the weight of each annotator's preferences, from 0 to 1; 0.5 for an annotator without evidence.
 
     The weight is `2 * share - 1`, where `share` is the smoothed mean of their `compute_majority_agreement` values.
@@ -384,7 +390,7 @@ def reliabilities(agreed: Mapping[str, Sequence[float]]) -> Mapping[str, float]:
     return weights
 
 
-def with_majority(judgements: Sequence[Judgement]) -> dict[str, list[float]]:
+def compute_majority_agreement(judgements: Sequence[Annotation]) -> dict[str, list[float]]:
     """Return each annotator's leave-one-out agreement on each of their votes that can be compared.
 
     A value is 1 if the majority of the other annotators voted the same way, otherwise 0. For a ranking it is the mean
@@ -392,7 +398,7 @@ def with_majority(judgements: Sequence[Judgement]) -> dict[str, list[float]]:
     """
     votes: dict[tuple[int, int, int], list[tuple[str, float]]] = defaultdict(list)
     for annotation in judgements:
-        for i, j, outcome in preferences(annotation.kind, annotation.value):
+        for i, j, outcome in iter_pairwise_outcomes(annotation.kind, annotation.value):
             votes[annotation.item_id, i, j].append((annotation.annotator, outcome))
     agreed: dict[str, dict[Hashable, list[float]]] = defaultdict(lambda: defaultdict(list))
     for (item, *_), pair_votes in votes.items():
@@ -406,7 +412,7 @@ def with_majority(judgements: Sequence[Judgement]) -> dict[str, list[float]]:
     return {annotator: [fmean(pairs) for pairs in by_item.values()] for annotator, by_item in agreed.items()}
 
 
-def as_file(records: Sequence[Example], to: str = "preftune") -> bytes:
+def serialize_records(records: Sequence[Example], to: str = "preftune") -> bytes:
     """Serialize records as JSON Lines in the format `to`."""
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder) / "records.jsonl"
@@ -419,26 +425,26 @@ def write_records(engine: Engine, file: str, *more: str) -> int:
 
     `more` names any of `EXPORT_OPTIONS`.
     """
-    records, _ = records_of(snapshot(engine), None, "soft", **{word: True for word in more})
+    records, _ = build_training_records(snapshot_database(engine), None, "soft", **{word: True for word in more})
     if records:
         formats.write(records, Path(file))
-        pictures.write(engine, records, Path(file).parent)
+        pictures.export_images(engine, records, Path(file).parent)
     return len(records)
 
 
-def write_judgements(engine: Engine, file: str, task: str = "", newest_guideline: bool = False) -> int:
+def write_annotation_table(engine: Engine, file: str, task: str = "", newest_guideline: bool = False) -> int:
     """Write the annotations that count to a CSV or Excel file, and return their number.
 
     `task` is a task name (default: all tasks). With `newest_guideline`, only annotations made under the current
     guideline are written. Text is escaped so that no spreadsheet program evaluates it as a formula.
     """
-    valid, _ = counted(snapshot(engine), task or None)
+    valid, _ = load_valid_annotations(snapshot_database(engine), task or None)
     if newest_guideline:
         valid = [annotation for annotation in valid if not annotation.is_outdated]
-    label_rows = [_said_by(annotation) for annotation in valid]
-    item_rows = [_judged(annotation) for annotation in valid]
+    label_rows = [_annotation_columns(annotation) for annotation in valid]
+    item_rows = [_item_columns(annotation) for annotation in valid]
     rows = [labels | item for labels, item in zip(label_rows, item_rows, strict=True)]
-    all_names = dict.fromkeys([*COLUMNS, *(name for row in (*label_rows, *item_rows) for name in row)])
+    all_names = dict.fromkeys([*LEADING_COLUMNS, *(name for row in (*label_rows, *item_rows) for name in row)])
     names = []
     for name in all_names:
         if any(row.get(name) is not None for row in rows):
@@ -450,11 +456,11 @@ def write_judgements(engine: Engine, file: str, task: str = "", newest_guideline
     with Path(file).open("w", encoding="utf-8-sig", errors="replace", newline="") as output:
         table = csv.writer(output)
         table.writerow(names)
-        table.writerows([cell(row.get(name)) for name in names] for row in rows)
+        table.writerows([escape_csv_cell(row.get(name)) for name in names] for row in rows)
     return len(rows)
 
 
-def _said_by(annotation: Judgement) -> dict[str, Any]:
+def _annotation_columns(annotation: Annotation) -> dict[str, Any]:
     """Return the spreadsheet columns that describe an annotation."""
     timestamp = None
     if annotation.time is not None:
@@ -467,29 +473,29 @@ def _said_by(annotation: Judgement) -> dict[str, Any]:
         "comment": annotation.comment or None,
         "verdict": "yes" if annotation.is_verdict else None,
         "guideline": "earlier" if annotation.is_outdated else None,
-        **dict(_said(annotation)),
+        **dict(_iter_label_columns(annotation)),
     }
 
 
-def _judged(annotation: Judgement) -> dict[str, Any]:
+def _item_columns(annotation: Annotation) -> dict[str, Any]:
     """Return the spreadsheet columns that describe the annotated item."""
     prompt = annotation.item.prompt
     if isinstance(prompt, str):
         stored_turns = [Message("user", prompt)]
     else:
         stored_turns = [Message(turn["role"], turn["content"], turn) for turn in prompt]
-    turns = without_facts(stored_turns)
+    turns = without_retrieved_context(stored_turns)
     prompt = "\n\n".join(f"{turn.role}: {turn.content}" for turn in turns)
     if len(turns) == 1:
         prompt = turns[0].content
-    context_turns = [turn for turn in stored_turns if FACTS in turn.extra]
-    context = "\n\n".join(text for turn in context_turns for text in passages_in(turn))
+    context_turns = [turn for turn in stored_turns if RETRIEVAL_KEY in turn.extra]
+    context = "\n\n".join(text for turn in context_turns for text in get_context_passages(turn))
     responses = {f"response_{letter}": text for letter, text in zip(LETTERS, annotation.texts, strict=False)}
     models = {f"model_{letter}": model for letter, model in zip(LETTERS, annotation.models, strict=False)}
     return {"prompt": prompt, **responses, **models, "facts": context or None, "item": annotation.item_id}
 
 
-def _said(annotation: Judgement) -> Iterator[tuple[str, Any]]:
+def _iter_label_columns(annotation: Annotation) -> Iterator[tuple[str, Any]]:
     """Yield an annotation's label as `(column, value)` pairs."""
     value = annotation.value
     for number, scores in enumerate(value.get("scores", ())):
@@ -514,16 +520,16 @@ def _said(annotation: Judgement) -> Iterator[tuple[str, Any]]:
             yield "correction", value.get("correction")
         case "steps":
             names = {1: "right", 0: "neutral", -1: "wrong", None: "-"}
-            steps = zip(steps_of(annotation.texts[0]), value["labels"], strict=True)
+            steps = zip(split_steps(annotation.texts[0]), value["labels"], strict=True)
             yield "steps", "\n".join(f"{names.get(label, label)}: {step}" for step, label in steps)
         case "spans":
-            spans = [f"{span['category']}: {marked(span, annotation.texts[0])}" for span in value["spans"]]
+            spans = [f"{span['category']}: {format_span(span, annotation.texts[0])}" for span in value["spans"]]
             yield "marked", "\n".join(spans) or "nothing"
         case "write" | "edit":
             yield "text", value["text"]
 
 
-def cell(value: Any) -> Any:
+def escape_csv_cell(value: Any) -> Any:
     """Escape a cell against CSV formula injection.
 
     Programs that split cells at semicolons, as in many locales, may start a new cell inside a text. A space inserted
@@ -531,10 +537,10 @@ def cell(value: Any) -> Any:
     """
     if not isinstance(value, str):
         return value
-    return _INNER.sub(r"\1 ", _STARTS.sub(r"'\g<0>", value))
+    return _EMBEDDED_FORMULA_START.sub(r"\1 ", _FORMULA_START.sub(r"'\g<0>", value))
 
 
-LONGEST = 32_767
+MAX_CELL_LENGTH = 32_767
 """Maximum number of characters in an Excel cell."""
 
 
@@ -552,8 +558,8 @@ def write_workbook(file: str, names: Sequence[str], rows: Iterable[Sequence[Any]
             for column, value in enumerate(row):
                 if isinstance(value, str):
                     text = value.encode("utf-8", "replace").decode()
-                    if len(text) > LONGEST:
-                        text = f"{text[: LONGEST - 1]}…"
+                    if len(text) > MAX_CELL_LENGTH:
+                        text = f"{text[: MAX_CELL_LENGTH - 1]}…"
                     sheet.write_string(line, column, text)
                 elif value is not None:
                     sheet.write_number(line, column, value)

@@ -6,11 +6,11 @@ from typing import Any
 
 from sqlalchemy import Connection, Engine, Row, func, select
 
-from preftune.feedback.new_items import COMPARED
+from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX
 from preftune.feedback.schema import assignments, guidelines, judgements, tasks
 
 
-def newest(connection: Connection, task: int) -> Row[Any]:
+def get_current_guideline(connection: Connection, task: int) -> Row[Any]:
     """Return the current guideline of a task.
 
     A task that compares a trained model with its predecessor and has no guideline falls back to that of a data task.
@@ -19,7 +19,9 @@ def newest(connection: Connection, task: int) -> Row[Any]:
     guideline = connection.execute(latest.where(tasks.c.id == task)).one()
     if guideline.text.strip():
         return guideline
-    is_model_comparison = select(tasks.c.name.startswith(COMPARED, autoescape=True)).where(tasks.c.id == task)
+    is_model_comparison = select(tasks.c.name.startswith(MODEL_COMPARISON_PREFIX, autoescape=True)).where(
+        tasks.c.id == task
+    )
     if not connection.scalar(is_model_comparison):
         return guideline
     current_ids = select(func.max(guidelines.c.id)).group_by(guidelines.c.task)
@@ -31,14 +33,14 @@ def newest(connection: Connection, task: int) -> Row[Any]:
     return connection.execute(fallback).first() or guideline
 
 
-def has_changed(engine: Engine) -> bool:
+def has_any_guideline_changed(engine: Engine) -> bool:
     """Return whether any task has more than one non-empty guideline version."""
     versions = select(guidelines.c.task).join(tasks).where(tasks.c.removed.is_(None), guidelines.c.text != "")
     with engine.connect() as connection:
         return connection.scalar(versions.group_by(guidelines.c.task).having(func.count() > 1).limit(1)) is not None
 
 
-def read_last(engine: Engine, person: int, version: int) -> str | None:
+def get_last_used_guideline(engine: Engine, person: int, version: int) -> str | None:
     """Return the text that a person last annotated under, for the task that `version` belongs to, or None."""
     task = select(guidelines.c.task).where(guidelines.c.id == version).scalar_subquery()
     used = select(func.max(guidelines.c.id)).select_from(judgements.join(assignments).join(guidelines))

@@ -12,18 +12,26 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine, and_, func, insert, select, update
 
-from preftune.feedback.database import exclusive, log
-from preftune.feedback.judgements import DATED, DISPUTED, SAID, SAID_AT, UNDATED, VERDICT, Judgement
-from preftune.feedback.new_items import Item, add_task, digest, insert_items
+from preftune.feedback.database import locked_transaction, log_event
+from preftune.feedback.judgements import (
+    ANNOTATED_AT,
+    ANNOTATION_JOIN,
+    DATED_PREFIX,
+    DISPUTED,
+    UNDATED_PREFIX,
+    VERDICT,
+    Annotation,
+)
+from preftune.feedback.new_items import Item, add_task, hash_item, insert_items
 from preftune.feedback.people import create_account
 from preftune.feedback.schema import assignments, items, judgements, persons, tasks
-from preftune.feedback.tasks import KEY, as_there, record
+from preftune.feedback.tasks import BATCH_KEY, log_added_batch, match_existing_pair_order
 
 
-def add_judged(
+def import_annotations(
     engine: Engine,
     name: str,
-    said: Iterable[Judgement],
+    said: Iterable[Annotation],
     source: str = "",
     by: int | None = None,
     reading: Mapping[str, Any] | None = None,
@@ -37,31 +45,33 @@ def add_judged(
     until they are invited. `source` is where the annotations come from, `by` is who adds them, and `reading` is the
     column mapping that was used.
     """
-    groups: dict[tuple[str, str], list[Judgement]] = defaultdict(list)
+    groups: dict[tuple[str, str], list[Annotation]] = defaultdict(list)
     for annotation in said:
         groups[annotation.kind, annotation.question].append(annotation)
-    titles = _titles(engine, name, list(groups))
+    titles = _choose_task_names(engine, name, list(groups))
     new = 0
     for (kind, question), group in groups.items():
-        by_item = _by_item(group)
+        by_item = _group_by_item(group)
         overlap = min(len(_get_annotators(votes)) for _, votes in by_item.values())
-        task = add_task(engine, titles[kind, question], kind, overlap=overlap, options=options_for(kind, group))
-        with exclusive(engine) as connection:
-            by_item = _as_there(connection, task, by_item)
+        task = add_task(engine, titles[kind, question], kind, overlap=overlap, options=infer_task_options(kind, group))
+        with locked_transaction(engine) as connection:
+            by_item = _match_existing_order(connection, task, by_item)
             batch_key = secrets.token_hex(6)
-            tagged = (item._replace(meta={**item.meta, KEY: batch_key}) for item, _ in by_item.values())
+            tagged = (item._replace(meta={**item.meta, BATCH_KEY: batch_key}) for item, _ in by_item.values())
             new_items, _ = insert_items(connection, task, tagged)
-            record(connection, task, batch_key, new_items, source, by, reading)
-            new += _insert(connection, task, {key: votes for key, (_, votes) in by_item.items()})
-            log(connection, by, "imported judgements", {"task": task, "annotators": sorted(_get_annotators(group))})
+            log_added_batch(connection, task, batch_key, new_items, source, by, reading)
+            new += _insert_annotations(connection, task, {key: votes for key, (_, votes) in by_item.items()})
+            log_event(
+                connection, by, "imported judgements", {"task": task, "annotators": sorted(_get_annotators(group))}
+            )
     return new, sum(map(len, groups.values())) - new
 
 
-def _get_annotators(votes: Iterable[Judgement]) -> set[str]:
+def _get_annotators(votes: Iterable[Annotation]) -> set[str]:
     return {vote.annotator for vote in votes}
 
 
-def _titles(engine: Engine, name: str, groups: Sequence[tuple[str, str]]) -> dict[tuple[str, str], str]:
+def _choose_task_names(engine: Engine, name: str, groups: Sequence[tuple[str, str]]) -> dict[tuple[str, str], str]:
     """Choose a task name for each `(kind, question)`.
 
     If a task called `name` exists, its kind keeps that name, so that a longer export goes to the same tasks.
@@ -83,37 +93,37 @@ def _titles(engine: Engine, name: str, groups: Sequence[tuple[str, str]]) -> dic
     return titles
 
 
-_ByItem = dict[str, tuple[Item, list[Judgement]]]
+_ByItem = dict[str, tuple[Item, list[Annotation]]]
 """Items with their annotations, keyed by digest."""
 
 
-def _by_item(votes: Sequence[Judgement]) -> _ByItem:
+def _group_by_item(votes: Sequence[Annotation]) -> _ByItem:
     """Group annotations by item. The same responses in a different order are the same item."""
     by_item: _ByItem = {}
     canonical_keys: dict[str, str] = {}
     for vote in votes:
-        key = digest(vote.item)
+        key = hash_item(vote.item)
         if vote.kind in ("pair", "rank"):
-            unordered = digest(vote.item._replace(responses=sorted(vote.item.responses, key=str)))
+            unordered = hash_item(vote.item._replace(responses=sorted(vote.item.responses, key=str)))
             key = canonical_keys.setdefault(unordered, key)
             if key in by_item:
-                vote = _arranged(vote, by_item[key][0].responses)
+                vote = _reorder_responses(vote, by_item[key][0].responses)
         by_item.setdefault(key, (vote.item, []))[1].append(vote)
     return by_item
 
 
-def _as_there(connection: Connection, task: int, by_item: _ByItem) -> _ByItem:
+def _match_existing_order(connection: Connection, task: int, by_item: _ByItem) -> _ByItem:
     """Reorder each pair to match the order in which the task already has it."""
     digests = set(connection.scalars(select(items.c.digest).where(items.c.task == task)))
     arranged: _ByItem = {}
     for item, votes in by_item.values():
         if votes[0].kind == "pair":
-            item = as_there(item, digests)
-        arranged[digest(item)] = item, [_arranged(vote, item.responses) for vote in votes]
+            item = match_existing_pair_order(item, digests)
+        arranged[hash_item(item)] = item, [_reorder_responses(vote, item.responses) for vote in votes]
     return arranged
 
 
-def _arranged(vote: Judgement, responses: Sequence[tuple[str, str | None]]) -> Judgement:
+def _reorder_responses(vote: Annotation, responses: Sequence[tuple[str, str | None]]) -> Annotation:
     """Return the annotation of a pair or ranking with its responses permuted into this order."""
     original = list(vote.item.responses)
     if original == list(responses):
@@ -127,35 +137,35 @@ def _arranged(vote: Judgement, responses: Sequence[tuple[str, str | None]]) -> J
     return vote._replace(item=vote.item._replace(responses=responses), value=value)
 
 
-class _Past(NamedTuple):
+class _StoredAnnotation(NamedTuple):
     """A stored annotation: its value, and its timestamp if known."""
 
     value: Any
     time: float | None
 
 
-def _insert(connection: Connection, task: int, by_item: Mapping[str, Sequence[Judgement]]) -> int:
+def _insert_annotations(connection: Connection, task: int, by_item: Mapping[str, Sequence[Annotation]]) -> int:
     """Insert annotations that are keyed by item digest, and return how many are new."""
     of_task = items.c.task == task
     now = time.time()
     item_ids: dict[str, int] = dict(connection.execute(select(items.c.digest, items.c.id).where(of_task)).all())
-    person_ids = _people(connection, {vote.annotator for votes in by_item.values() for vote in votes})
-    by_pair: dict[tuple[int, int], list[Judgement]] = defaultdict(list)  # keyed by (item, person)
+    person_ids = _get_or_create_annotators(connection, {vote.annotator for votes in by_item.values() for vote in votes})
+    by_pair: dict[tuple[int, int], list[Annotation]] = defaultdict(list)  # keyed by (item, person)
     for key, votes in by_item.items():
         for vote in votes:
             by_pair[item_ids[key], person_ids[vote.annotator]].append(vote)
-    existing = _assigned(connection, of_task)
-    history = _history(connection, of_task)
+    existing = _load_assignments(connection, of_task)
+    history = _load_history(connection, of_task)
     new = _select_new_votes(by_pair, existing, history)
     if not new:
         return 0
     _mark_assignments_done(connection, list(new), existing, now)
-    assigned = _assigned(connection, of_task)
+    assigned = _load_assignments(connection, of_task)
     rows = []
     for pair, votes in new.items():
         assignment = assigned[pair].id
         for version, vote in enumerate(votes, start=len(history[assignment])):
-            prefix = UNDATED if vote.time is None else DATED
+            prefix = UNDATED_PREFIX if vote.time is None else DATED_PREFIX
             rows.append(
                 {
                     "assignment": assignment,
@@ -178,19 +188,19 @@ def _insert(connection: Connection, task: int, by_item: Mapping[str, Sequence[Ju
 
 
 def _select_new_votes(
-    by_pair: Mapping[tuple[int, int], list[Judgement]],
+    by_pair: Mapping[tuple[int, int], list[Annotation]],
     existing: Mapping[tuple[int, int], Any],
-    history: Mapping[int, list[_Past]],
-) -> dict[tuple[int, int], list[Judgement]]:
+    history: Mapping[int, list[_StoredAnnotation]],
+) -> dict[tuple[int, int], list[Annotation]]:
     """Keep the annotations that are not stored yet, keyed by `(item, person)`."""
     new = {}
     for pair, votes in by_pair.items():
-        stored: list[_Past] = []
+        stored: list[_StoredAnnotation] = []
         if pair in existing:
             if existing[pair].state in (DISPUTED, VERDICT):
                 continue  # an item's adjudicator does not vote on it
             stored = history[existing[pair].id]
-        unstored = _newer(votes, stored)
+        unstored = _drop_stored_duplicates(votes, stored)
         if unstored:
             new[pair] = unstored
     return new
@@ -213,22 +223,22 @@ def _mark_assignments_done(
             connection.execute(statement.values(state="done", expires=now))
 
 
-def _assigned(connection: Connection, of_task: Any) -> dict[tuple[int, int], Any]:
+def _load_assignments(connection: Connection, of_task: Any) -> dict[tuple[int, int], Any]:
     """Load a task's assignments, keyed by `(item, person)`."""
     rows = connection.execute(select(assignments).join(items).where(of_task))
     return {(row.item, row.person): row for row in rows}
 
 
-def _history(connection: Connection, of_task: Any) -> dict[int, list[_Past]]:
+def _load_history(connection: Connection, of_task: Any) -> dict[int, list[_StoredAnnotation]]:
     """Load the stored annotations of each assignment, oldest first."""
-    query = select(judgements, SAID_AT).select_from(SAID).where(of_task).order_by(judgements.c.id)
-    history: dict[int, list[_Past]] = defaultdict(list)
+    query = select(judgements, ANNOTATED_AT).select_from(ANNOTATION_JOIN).where(of_task).order_by(judgements.c.id)
+    history: dict[int, list[_StoredAnnotation]] = defaultdict(list)
     for row in connection.execute(query):
-        history[row.assignment].append(_Past(row.value, row.said_at))
+        history[row.assignment].append(_StoredAnnotation(row.value, row.said_at))
     return history
 
 
-def _newer(votes: list[Judgement], stored: Sequence[_Past]) -> list[Judgement]:
+def _drop_stored_duplicates(votes: list[Annotation], stored: Sequence[_StoredAnnotation]) -> list[Annotation]:
     """Return a person's annotations of an item that are not stored, in order. Dated ones must postdate stored ones."""
     if all(vote.time is not None for vote in votes):
         votes = sorted(votes, key=lambda vote: vote.time or 0.0)
@@ -244,28 +254,30 @@ def _newer(votes: list[Judgement], stored: Sequence[_Past]) -> list[Judgement]:
     return new
 
 
-def _is_same_annotation(old: _Past, vote: Judgement) -> bool:
+def _is_same_annotation(old: _StoredAnnotation, vote: Annotation) -> bool:
     return old.value == vote.value and (None in (old.time, vote.time) or old.time == vote.time)
 
 
-def _people(connection: Connection, names: set[str]) -> dict[str, int]:
+def _get_or_create_annotators(connection: Connection, names: set[str]) -> dict[str, int]:
     """Return the ids of these annotators, creating accounts for new ones. `Bob`, `bob` and `Bob ` are one person."""
     known = {
-        _plain(name): person
+        _normalize_name(name): person
         for name, person in connection.execute(select(persons.c.name, persons.c.id).order_by(persons.c.id.desc()))
     }
     exact: dict[str, int] = dict(connection.execute(select(persons.c.name, persons.c.id)).all())
     for name in sorted(names):
-        if name not in exact and _plain(name) not in known:
-            known[_plain(name)] = create_account(connection, name=" ".join(name.split())[:80], role="annotator")
-    return {name: exact.get(name, known[_plain(name)]) for name in names}
+        if name not in exact and _normalize_name(name) not in known:
+            known[_normalize_name(name)] = create_account(
+                connection, name=" ".join(name.split())[:80], role="annotator"
+            )
+    return {name: exact.get(name, known[_normalize_name(name)]) for name in names}
 
 
-def _plain(name: str) -> str:
+def _normalize_name(name: str) -> str:
     return " ".join(unicodedata.normalize("NFKC", name).casefold().split())[:80]
 
 
-def options_for(kind: str, said: Sequence[Judgement]) -> dict[str, Any]:
+def infer_task_options(kind: str, said: Sequence[Annotation]) -> dict[str, Any]:
     """Infer the options (scale, attributes, categories) that a task needs to hold these annotations."""
     if kind == "rate":
         per_response = [scores for vote in said for scores in vote.value["scores"]]

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Engine, Text, and_, case, cast, exists, null, or_, select, true
 
-from preftune.feedback.database import project_id
-from preftune.feedback.guidelines import newest
-from preftune.feedback.new_items import COMPARED, Item
+from preftune.feedback.database import get_project_id
+from preftune.feedback.guidelines import get_current_guideline
+from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX, Item
 from preftune.feedback.schema import assignments, items, judgements, persons, responses, tasks
 
 DISPUTED = "disputed"
@@ -22,23 +22,23 @@ VERDICT = "verdict"
 """State of an adjudicator's assignment after they decide."""
 KEPT = "kept"
 """State of an annotation that counts but occupies no slot, because the item was reopened for more annotators."""
-JUDGED = ("done", "late", KEPT, VERDICT)
+ANNOTATED_STATES = ("done", "late", KEPT, VERDICT)
 """States of assignments that have been annotated."""
 
-ASSIGNED = assignments.join(persons).join(items).join(tasks)
+ASSIGNMENT_JOIN = assignments.join(persons).join(items).join(tasks)
 """Assignments joined with their person, item and task, for `select(...).select_from(...)`."""
-SAID = judgements.join(assignments).join(persons).join(items).join(tasks)
+ANNOTATION_JOIN = judgements.join(assignments).join(persons).join(items).join(tasks)
 """The same join with one row per annotation."""
-DECIDED = select(assignments.c.item).join(persons).where(assignments.c.state == VERDICT, ~persons.c.disabled)
+ADJUDICATED_ITEMS = select(assignments.c.item).join(persons).where(assignments.c.state == VERDICT, ~persons.c.disabled)
 """The items on which an adjudicator has decided."""
-PRESENT = and_(items.c.removed.is_(None), tasks.c.removed.is_(None))
+IS_NOT_DELETED = and_(items.c.removed.is_(None), tasks.c.removed.is_(None))
 """Neither the item nor its task was deleted."""
 
 _later = judgements.alias()
 _has_later = exists().where(_later.c.assignment == judgements.c.assignment, _later.c.id > judgements.c.id)
 IS_NEWEST = and_(judgements.c.value.is_not(None), ~_has_later)
 """The annotation was neither edited nor retracted. A row without a value is a retraction, not an annotation."""
-_REASONS = (
+_EXCLUSION_RULES = (
     (_has_later.where(_later.c.value.is_not(None)), "replaced by a newer one"),
     (_has_later, "taken back"),
     (tasks.c.removed.is_not(None), "the task was deleted"),
@@ -47,24 +47,24 @@ _REASONS = (
     (persons.c.disabled, "the annotator was withdrawn"),
     (items.c.gold.is_not(None), "gold items check annotators only"),
 )
-UNUSED = case(*_REASONS)
+EXCLUSION_REASON = case(*_EXCLUSION_RULES)
 """Why an annotation does not count; null if it does."""
-COUNTS = and_(judgements.c.value.is_not(None), *(~reason for reason, _ in _REASONS[1:]))
-IS_VOTE = and_(COUNTS, assignments.c.state != VERDICT)
+IS_COUNTED = and_(judgements.c.value.is_not(None), *(~reason for reason, _ in _EXCLUSION_RULES[1:]))
+IS_VOTE = and_(IS_COUNTED, assignments.c.state != VERDICT)
 """The annotation counts and is not an adjudicator's verdict."""
-UNDO = "undo-"
+UNDO_PREFIX = "undo-"
 """Key prefix of the rows that an undo adds."""
-UNDATED = "imported-"
+UNDATED_PREFIX = "imported-"
 """Key prefix of imported annotations without a timestamp."""
-DATED = "dated-"
+DATED_PREFIX = "dated-"
 """Key prefix of imported annotations with a timestamp."""
-IMPORTED = (UNDATED, DATED)
-SAID_AT = case((judgements.c.key.startswith(UNDATED), null()), else_=judgements.c.created).label("said_at")
+IMPORTED_PREFIXES = (UNDATED_PREFIX, DATED_PREFIX)
+ANNOTATED_AT = case((judgements.c.key.startswith(UNDATED_PREFIX), null()), else_=judgements.c.created).label("said_at")
 """When the annotation was made; null if it was imported without a timestamp."""
-UNKNOWN = "unknown annotator"
+UNKNOWN_ANNOTATOR = "unknown annotator"
 
 
-def has_words(search: str) -> ColumnElement[bool]:
+def build_search_condition(search: str) -> ColumnElement[bool]:
     """Build the SQL condition that an item's prompt or one of its responses contains `search`."""
     as_stored = json.dumps(search)[1:-1]
     is_text = ~responses.c.text.startswith("pictures/")  # an image's file name is only a hash
@@ -74,7 +74,7 @@ def has_words(search: str) -> ColumnElement[bool]:
     return or_(cast(items.c.prompt, Text).icontains(as_stored, autoescape=True), in_response)
 
 
-class Judgement(NamedTuple):
+class Annotation(NamedTuple):
     """One annotator's label for one item."""
 
     kind: str
@@ -110,7 +110,7 @@ class Judgement(NamedTuple):
         return [model for _, model in self.item.responses]
 
 
-def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], Counter[str]]:
+def load_valid_annotations(engine: Engine, task: str | None = None) -> tuple[list[Annotation], Counter[str]]:
     """Load the annotations that count, and the number of excluded ones by reason.
 
     `task` is a task name; None selects all tasks.
@@ -126,15 +126,15 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
         persons.c.name,
     )
     query = (
-        select(judgements, SAID_AT, *context_columns, UNUSED.label("unused"))
-        .select_from(SAID)
+        select(judgements, ANNOTATED_AT, *context_columns, EXCLUSION_REASON.label("unused"))
+        .select_from(ANNOTATION_JOIN)
         .where(of_task, judgements.c.value.is_not(None))
     )
-    sampled = select(assignments).select_from(ASSIGNED).where(of_task, assignments.c.chance.is_not(None))
+    sampled = select(assignments).select_from(ASSIGNMENT_JOIN).where(of_task, assignments.c.chance.is_not(None))
     ordered_responses = (
         select(responses).select_from(responses.join(items).join(tasks)).where(of_task).order_by(responses.c.number)
     )
-    project = project_id(engine)
+    project = get_project_id(engine)
     with engine.connect() as connection:
         rows = connection.execute(query.order_by(judgements.c.id)).all()
         chances = {row.item: {"chance": row.chance, "pool": row.pool} for row in connection.execute(sampled)}
@@ -143,7 +143,7 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
             texts[row.item].append((row.text, row.model))
         annotated_ids = {row.item for row in rows if row.unused is None}
         task_ids = {row.of_task for row in rows}
-        current_guidelines = {task_id: newest(connection, task_id) for task_id in task_ids}
+        current_guidelines = {task_id: get_current_guideline(connection, task_id) for task_id in task_ids}
         items_by_id = {}
         for row in connection.execute(select(items).select_from(items.join(tasks)).where(of_task)):
             if row.id in annotated_ids:
@@ -156,7 +156,7 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
             excluded[row.unused] += 1
             continue
         guideline = current_guidelines[row.of_task]
-        annotation = Judgement(
+        annotation = Annotation(
             kind=row.kind,
             item=items_by_id[row.item],
             annotator=row.name,
@@ -175,7 +175,7 @@ def counted(engine: Engine, task: str | None = None) -> tuple[list[Judgement], C
     return valid, excluded
 
 
-def judgements_after(
+def iter_annotations_after(
     engine: Engine, last: int = 0, count: int = 1000, task: int | None = None
 ) -> Iterator[dict[str, Any]]:
     """Yield up to `count` annotations with an id greater than `last`, as JSON objects.
@@ -192,7 +192,7 @@ def judgements_after(
             tasks.c.kind,
             persons.c.name.label("annotator"),
         )
-        .select_from(SAID)
+        .select_from(ANNOTATION_JOIN)
         .where(judgements.c.id > last)
         .order_by(judgements.c.id)
         .limit(count)
@@ -228,7 +228,7 @@ def judgements_after(
 
 
 @dataclass(frozen=True, slots=True)
-class Learned:
+class TaskContribution:
     """How many annotations of a task a model was trained on, and who made them."""
 
     id: int
@@ -237,30 +237,32 @@ class Learned:
     people: tuple[str, ...]
 
 
-def learned_from(engine: Engine, ids: Set[int]) -> list[Learned]:
+def summarize_annotations_by_task(engine: Engine, ids: Set[int]) -> list[TaskContribution]:
     """Summarize the annotations with these ids by task, the task with the most annotations first."""
     columns = (judgements.c.id, tasks.c.id.label("task"), tasks.c.name, persons.c.name.label("person"))
     annotators_by_task: dict[tuple[int, str], list[str]] = defaultdict(list)
     with engine.connect() as connection:
-        for row in connection.execute(select(*columns).select_from(SAID)):
+        for row in connection.execute(select(*columns).select_from(ANNOTATION_JOIN)):
             if row.id in ids:
                 annotators_by_task[row.task, row.name].append(row.person)
     summaries = [
-        Learned(task, name, len(annotators), tuple(sorted(set(annotators))))
+        TaskContribution(task, name, len(annotators), tuple(sorted(set(annotators))))
         for (task, name), annotators in annotators_by_task.items()
     ]
     return sorted(summaries, key=lambda summary: -summary.judgements)
 
 
-def judged_since(engine: Engine, last: int) -> list[Any]:
+def list_prompts_annotated_since(engine: Engine, last: int) -> list[Any]:
     """Return the prompt of each vote with an id greater than `last`, excluding before/after model comparisons."""
-    is_data_task = ~tasks.c.name.startswith(COMPARED, autoescape=True)
-    query = select(items.c.prompt).select_from(SAID).where(judgements.c.id > last, IS_VOTE, is_data_task)
+    is_data_task = ~tasks.c.name.startswith(MODEL_COMPARISON_PREFIX, autoescape=True)
+    query = select(items.c.prompt).select_from(ANNOTATION_JOIN).where(judgements.c.id > last, IS_VOTE, is_data_task)
     with engine.connect() as connection:
         return list(connection.scalars(query))
 
 
-def outdated(engine: Engine, ids: Set[int]) -> int:
+def count_invalidated_annotations(engine: Engine, ids: Set[int]) -> int:
     """Return how many of these annotations no longer count because they were edited, retracted or withdrawn."""
     with engine.connect() as connection:
-        return len(ids - set(connection.scalars(select(judgements.c.id).select_from(SAID).where(COUNTS))))
+        return len(
+            ids - set(connection.scalars(select(judgements.c.id).select_from(ANNOTATION_JOIN).where(IS_COUNTED)))
+        )

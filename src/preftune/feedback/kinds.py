@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import combinations
 from typing import Any
 
-from preftune.data.tables.values import is_picture
+from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -30,7 +30,7 @@ class ShownItem:
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class TaskKind:
     """A kind of task. `read` parses a form into an annotation; `responses` is the minimum and maximum per item."""
 
     name: str
@@ -40,28 +40,31 @@ class Kind:
     """The options that tasks of this kind accept, with their defaults."""
 
 
-def _pair(form: Form, shown: ShownItem) -> dict[str, Any]:
+def _parse_pair(form: Form, shown: ShownItem) -> dict[str, Any]:
     """Parse `{"winner": number or None, "both_bad": bool, "strength": 1 to 3 or None}` and the extra fields."""
-    choice = _one_of(form, "choice", ("a", "b", "tie", "both_bad"))
+    choice = _read_choice(form, "choice", ("a", "b", "tie", "both_bad"))
     winner = {"a": shown.order[0], "b": shown.order[1]}.get(choice)
     strength = None
     if winner is not None and form.get("strength"):
-        strength = _whole(form["strength"], "strength", 1, 3)
-    return {"winner": winner, "both_bad": choice == "both_bad", "strength": strength, **_besides(form, shown)}
+        strength = _parse_int(form["strength"], "strength", 1, 3)
+    return {"winner": winner, "both_bad": choice == "both_bad", "strength": strength, **_parse_extras(form, shown)}
 
 
-def _rank(form: Form, shown: ShownItem) -> dict[str, Any]:
+def _parse_ranking(form: Form, shown: ShownItem) -> dict[str, Any]:
     """Parse `{"ranks": [rank of response 0, ...]}` and the extra fields.
 
     The ranking is dense: 1 is the best, equal ranks are ties, and no rank is skipped.
     """
     count = len(shown.order)
-    submitted = [_whole(form.get(f"rank_{position}", ""), "rank", 1, count) for position in range(count)]
+    submitted = [_parse_int(form.get(f"rank_{position}", ""), "rank", 1, count) for position in range(count)]
     dense_ranks = {rank: level for level, rank in enumerate(sorted(set(submitted)), start=1)}
-    return {"ranks": _by_number([dense_ranks[rank] for rank in submitted], shown), **_besides(form, shown)}
+    return {
+        "ranks": _sort_by_response_number([dense_ranks[rank] for rank in submitted], shown),
+        **_parse_extras(form, shown),
+    }
 
 
-def _besides(form: Form, shown: ShownItem) -> dict[str, Any]:
+def _parse_extras(form: Form, shown: ShownItem) -> dict[str, Any]:
     """Parse the optional fields of a comparison.
 
     These are "scores" (as in a rating task), "correction" (a response written by the annotator that differs from those
@@ -69,48 +72,48 @@ def _besides(form: Form, shown: ShownItem) -> dict[str, Any]:
     """
     extras: dict[str, Any] = {}
     if shown.options.get("attributes"):
-        extras["scores"] = _scores(form, shown)
+        extras["scores"] = _parse_scores(form, shown)
     if shown.options.get("comments"):
-        correction = _text(form, "correction")
+        correction = _read_text_field(form, "correction")
         if correction and correction not in map(str.strip, shown.texts):
             extras["correction"] = correction
-    return {**extras, **_invented(form, shown)}
+    return {**extras, **_parse_hallucination_flags(form, shown)}
 
 
-def _invented(form: Form, shown: ShownItem) -> dict[str, list[int]]:
+def _parse_hallucination_flags(form: Form, shown: ShownItem) -> dict[str, list[int]]:
     """Parse `{"invented": [numbers]}`, the responses flagged as hallucinated. Return `{}` if there are none."""
     flagged = sorted(number for position, number in enumerate(shown.order) if form.get(f"invented_{position}"))
     return {"invented": flagged} if flagged else {}
 
 
-def _rate(form: Form, shown: ShownItem) -> dict[str, Any]:
+def _parse_rating(form: Form, shown: ShownItem) -> dict[str, Any]:
     """Parse `{"scores": [{attribute: score}, ...]}`, indexed by response, and the hallucination flags."""
-    return {"scores": _scores(form, shown), **_invented(form, shown)}
+    return {"scores": _parse_scores(form, shown), **_parse_hallucination_flags(form, shown)}
 
 
-def _scores(form: Form, shown: ShownItem) -> list[dict[str, int]]:
+def _parse_scores(form: Form, shown: ShownItem) -> list[dict[str, int]]:
     highest = int(shown.options["scale"])
     attributes = shown.options["attributes"]
     scores = []
     for position in range(len(shown.order)):
-        scores.append({name: _whole(form.get(f"{name}_{position}", ""), name, 1, highest) for name in attributes})
-    return _by_number(scores, shown)
+        scores.append({name: _parse_int(form.get(f"{name}_{position}", ""), name, 1, highest) for name in attributes})
+    return _sort_by_response_number(scores, shown)
 
 
-def _steps(form: Form, shown: ShownItem) -> dict[str, Any]:
+def _parse_step_labels(form: Form, shown: ShownItem) -> dict[str, Any]:
     """Parse `{"labels": [1, 0 or -1 per step]}`. Steps after the first wrong one may be unlabeled (None)."""
-    count = len(steps_of(shown.texts[0]))
+    count = len(split_steps(shown.texts[0]))
     labels: list[int | None] = [None] * count
     for step in range(count):
         if form.get(f"step_{step}"):
-            labels[step] = _whole(form[f"step_{step}"], "step", -1, 1)
+            labels[step] = _parse_int(form[f"step_{step}"], "step", -1, 1)
     required = labels.index(-1) if -1 in labels else count
     if None in labels[:required]:
         raise UserError("a step has no label yet", where="steps")
     return {"labels": labels}
 
 
-def _spans(form: Form, shown: ShownItem) -> dict[str, Any]:
+def _parse_spans(form: Form, shown: ShownItem) -> dict[str, Any]:
     """Parse `{"spans": [{"start", "end", "category"}]}`: character offsets with `end` exclusive.
 
     An empty list means that nothing is wrong. In an image, a span is a bounding box: `left`, `top`, `width` and
@@ -120,14 +123,14 @@ def _spans(form: Form, shown: ShownItem) -> dict[str, Any]:
     text = shown.texts[0]
     categories = shown.options["categories"]
     fields: Sequence[str] = ("start", "end")
-    parse_line: Callable[[str, str, str], Sequence[float]] = _place
-    validate = _span
-    if is_picture(text):
-        fields = FRAME
-        parse_line = _typed_frame
-        validate = _frame
+    parse_line: Callable[[str, str, str], Sequence[float]] = _locate_passage
+    validate = _validate_span
+    if is_project_image(text):
+        fields = BOX_FIELDS
+        parse_line = _parse_typed_box
+        validate = _validate_box
     if form.get("spans"):
-        spans = [validate(span, text, categories) for span in _json_list(form["spans"])]
+        spans = [validate(span, text, categories) for span in _parse_json_list(form["spans"])]
     else:
         spans = []
         for category in categories:
@@ -139,7 +142,7 @@ def _spans(form: Form, shown: ShownItem) -> dict[str, Any]:
     return {"spans": sorted(unique.values(), key=lambda span: tuple(span[name] for name in fields))}
 
 
-def _json_list(text: str) -> list[Any]:
+def _parse_json_list(text: str) -> list[Any]:
     try:
         value = json.loads(text)
     except ValueError:
@@ -149,7 +152,7 @@ def _json_list(text: str) -> list[Any]:
     return value
 
 
-def _span(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
+def _validate_span(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
     """Validate a submitted span: its text must match the response at those offsets."""
     match sent:
         case {"start": int(start), "end": int(end), "category": str(category), "text": str(passage)} if (
@@ -161,38 +164,38 @@ def _span(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
     )
 
 
-FRAME = ("left", "top", "width", "height")
+BOX_FIELDS = ("left", "top", "width", "height")
 
 
-def _frame(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
+def _validate_box(sent: Any, text: str, categories: Sequence[str]) -> dict[str, Any]:
     """Validate a submitted bounding box: it must lie within the image."""
     if isinstance(sent, Mapping) and sent.get("category") in categories:
-        sides = [round(float(side), 4) for side in map(sent.get, FRAME) if isinstance(side, int | float)]
-        if len(sides) == len(FRAME):
+        sides = [round(float(side), 4) for side in map(sent.get, BOX_FIELDS) if isinstance(side, int | float)]
+        if len(sides) == len(BOX_FIELDS):
             left, top, width, height = sides
             if min(left, top) >= 0 and min(width, height) > 0 and max(left + width, top + height) < 1.001:
-                return {**dict(zip(FRAME, sides, strict=True)), "category": sent["category"]}
+                return {**dict(zip(BOX_FIELDS, sides, strict=True)), "category": sent["category"]}
     raise UserError(
         "what is marked does not lie in the picture", where="spans", fix="Reload the page and mark it again."
     )
 
 
-def _typed_frame(line: str, text: str, category: str) -> list[float]:
+def _parse_typed_box(line: str, text: str, category: str) -> list[float]:
     """Parse a bounding box that was typed as four percentages."""
     sides = [float(number) / 100 for number in re.findall(r"\d+(?:\.\d+)?", line)]
-    frame = _frame(dict(zip(FRAME, sides, strict=False), category=category), text, [category])
-    return [frame[side] for side in FRAME]
+    frame = _validate_box(dict(zip(BOX_FIELDS, sides, strict=False), category=category), text, [category])
+    return [frame[side] for side in BOX_FIELDS]
 
 
-def _place(line: str, text: str, category: str) -> tuple[int, int]:
+def _locate_passage(line: str, text: str, category: str) -> tuple[int, int]:
     """Return the offsets of a passage, ignoring differences in whitespace. `the #2` is the second `the`."""
     number = None
-    places = _places(line, text)
+    places = _find_occurrences(line, text)
     if not places:
         numbered = re.fullmatch(r"(.+) #(\d{1,6})", line)
         if numbered:
             number = int(numbered[2])
-            places = _places(numbered[1], text)
+            places = _find_occurrences(numbered[1], text)
     if number is not None and 0 < number <= len(places):
         return places[number - 1]
     if not places or number is not None:
@@ -207,75 +210,80 @@ def _place(line: str, text: str, category: str) -> tuple[int, int]:
     return places[0]
 
 
-def _places(passage: str, text: str) -> list[tuple[int, int]]:
+def _find_occurrences(passage: str, text: str) -> list[tuple[int, int]]:
     pattern = r"\s+".join(map(re.escape, passage.split()))
     return [(match.start(1), match.end(1)) for match in re.finditer(f"(?=({pattern}))", text)]
 
 
-def passages(spans: Iterable[Mapping[str, Any]], text: str, category: str) -> str:
+def format_marked_passages(spans: Iterable[Mapping[str, Any]], text: str, category: str) -> str:
     """Format the spans of a category, one per line, for a form without JavaScript. Repeated passages get a number."""
     lines = []
     for span in spans:
         if span["category"] == category and "left" in span:
-            lines.append(marked(span, text))
+            lines.append(format_span(span, text))
         elif span["category"] == category:
-            passage = " ".join(marked(span, text).split())
-            places = _places(passage, text)
+            passage = " ".join(format_span(span, text).split())
+            places = _find_occurrences(passage, text)
             number = 1 + next((n for n, (start, _) in enumerate(places) if start >= span["start"]), 0)
             lines.append(f"{passage} #{number}" if len(places) > 1 else passage)
     return "\n".join(lines)
 
 
-def marked(span: Mapping[str, Any], text: str) -> str:
+def format_span(span: Mapping[str, Any], text: str) -> str:
     """Return the text of a span, or a bounding box's left, top, width and height as percentages."""
     if "left" in span:
-        return " ".join(f"{100 * span[side]:.4g}%" for side in FRAME)
+        return " ".join(f"{100 * span[side]:.4g}%" for side in BOX_FIELDS)
     return text[span["start"] : span["end"]]
 
 
-def _write(form: Form, shown: ShownItem) -> dict[str, Any]:
+def _parse_written_response(form: Form, shown: ShownItem) -> dict[str, Any]:
     """Parse `{"text": ...}`, the response that the annotator wrote or edited."""
-    text = _text(form, "text")
+    text = _read_text_field(form, "text")
     if not text:
         raise UserError("nothing is written yet", where="text")
     return {"text": text}
 
 
-def _text(form: Form, name: str) -> str:
+def _read_text_field(form: Form, name: str) -> str:
     return form.get(name, "").replace("\r\n", "\n").rstrip().lstrip("\n")  # the first line may be indented
 
 
-_ANY = {"comments": False}
+_COMMON_OPTIONS = {"comments": False}
 """Options of every kind. With `comments`, annotators may say what should improve and correct a compared response."""
-_BESIDES = {"attributes": [], "scale": 5, "labels": [], **_ANY}
+_COMPARISON_OPTIONS = {"attributes": [], "scale": 5, "labels": [], **_COMMON_OPTIONS}
 """Options of comparisons. With `attributes`, annotators also rate each response, as in a `rate` task."""
 KINDS = {
     kind.name: kind
     for kind in (
-        Kind("pair", (2, 2), _pair, {"strength": True, "informative": False, **_BESIDES}),
-        Kind("rank", (2, 9), _rank, _BESIDES),
-        Kind(
-            "rate", (1, 9), _rate, {"scale": 5, "attributes": ["helpful", "honest", "harmless"], "labels": [], **_ANY}
+        TaskKind("pair", (2, 2), _parse_pair, {"strength": True, "informative": False, **_COMPARISON_OPTIONS}),
+        TaskKind("rank", (2, 9), _parse_ranking, _COMPARISON_OPTIONS),
+        TaskKind(
+            "rate",
+            (1, 9),
+            _parse_rating,
+            {"scale": 5, "attributes": ["helpful", "honest", "harmless"], "labels": [], **_COMMON_OPTIONS},
         ),
-        Kind("steps", (1, 1), _steps, _ANY),
-        Kind("spans", (1, 1), _spans, {"categories": ["irrelevant", "wrong", "incomplete"], **_ANY}),
-        Kind("write", (0, 0), _write, _ANY),
-        Kind("edit", (1, 1), _write, _ANY),
+        TaskKind("steps", (1, 1), _parse_step_labels, _COMMON_OPTIONS),
+        TaskKind(
+            "spans", (1, 1), _parse_spans, {"categories": ["irrelevant", "wrong", "incomplete"], **_COMMON_OPTIONS}
+        ),
+        TaskKind("write", (0, 0), _parse_written_response, _COMMON_OPTIONS),
+        TaskKind("edit", (1, 1), _parse_written_response, _COMMON_OPTIONS),
     )
 }
-OF_TEXT = ("steps", "edit")
+TEXT_ONLY_KINDS = ("steps", "edit")
 """Kinds that only apply to text responses, not to images."""
-LARGEST_SCALE = 10
+MAX_SCALE = 10
 """Maximum number of points on a rating scale."""
-MOST_NAMES = 9
+MAX_NAMES = 9
 """Maximum number of attributes or categories of a task."""
-LONGEST_NAME = 40
+MAX_NAME_LENGTH = 40
 """Maximum length of an attribute or category name, in characters."""
 
 
-def check_options(kind: str, options: Mapping[str, Any]) -> None:
+def check_task_options(kind: str, options: Mapping[str, Any]) -> None:
     """Raise UserError if an option is unknown to this kind of task or has an invalid value."""
-    known = kind_of(kind).options
+    known = get_task_kind(kind).options
     unknown = options.keys() - known.keys()
     if unknown:
         raise UserError(
@@ -283,22 +291,22 @@ def check_options(kind: str, options: Mapping[str, Any]) -> None:
             where=min(unknown),
             fix=t("It has {known}.", ", ".join(known)),
         )
-    if not 2 <= options.get("scale", 2) <= LARGEST_SCALE:
-        raise UserError(t("a scale has 2 to {most} points", LARGEST_SCALE), where="scale")
+    if not 2 <= options.get("scale", 2) <= MAX_SCALE:
+        raise UserError(t("a scale has 2 to {most} points", MAX_SCALE), where="scale")
     for option in ("attributes", "categories"):
         names = options.get(option, ["one"])
         if known.get(option) == names == []:
             continue
         if (
-            not 1 <= len(names) <= MOST_NAMES
+            not 1 <= len(names) <= MAX_NAMES
             or len({*names}) < len(names)
-            or not all(0 < len(name) <= LONGEST_NAME for name in names)
+            or not all(0 < len(name) <= MAX_NAME_LENGTH for name in names)
         ):
             raise UserError(
                 t(
                     "1 to {most} different names are needed, each of at most {longest} characters",
-                    MOST_NAMES,
-                    LONGEST_NAME,
+                    MAX_NAMES,
+                    MAX_NAME_LENGTH,
                 ),
                 where=option,
             )
@@ -306,13 +314,13 @@ def check_options(kind: str, options: Mapping[str, Any]) -> None:
         raise UserError("two labels are needed: for the lowest and for the highest score", where="labels")
 
 
-def names_in(text: str) -> list[str]:
+def split_names(text: str) -> list[str]:
     """Split a form field into names, which are separated by commas, semicolons or line breaks."""
     names = [" ".join(part.split()) for part in re.split(r"[,，、;；\n]", text)]
     return [name for name in names if name]
 
 
-def kind_of(name: str) -> Kind:
+def get_task_kind(name: str) -> TaskKind:
     """Return the task kind with this name. Raises UserError if there is none."""
     if name not in KINDS:
         raise UserError(
@@ -323,12 +331,12 @@ def kind_of(name: str) -> Kind:
     return KINDS[name]
 
 
-def are_equal(kind: str, texts: Sequence[str]) -> bool:
+def compares_identical_responses(kind: str, texts: Sequence[str]) -> bool:
     """Return whether a task of this kind would ask annotators to compare identical responses."""
     return kind in ("pair", "rank") and len({text.strip() for text in texts}) == 1
 
 
-def preferences(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[int, int, float]]:
+def iter_pairwise_outcomes(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[int, int, float]]:
     """Yield `(i, j, outcome)` for each pair of responses: 1 if `i` is preferred, 0 if `j` is, 0.5 for a tie."""
     if kind == "pair":
         yield 0, 1, 0.5 if value["winner"] is None else float(value["winner"] == 0)
@@ -338,9 +346,9 @@ def preferences(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[int, int,
             yield i, j, 0.5 if gap == 0 else float(gap > 0)
 
 
-def measures(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[str, str, Hashable, float]]:
+def iter_comparable_values(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[str, str, Hashable, float]]:
     """Yield the values that can be compared between annotators, as `(measure, attribute, part of the item, number)`."""
-    for i, j, outcome in preferences(kind, value):
+    for i, j, outcome in iter_pairwise_outcomes(kind, value):
         yield "preferences", "", (i, j), outcome
     for response, scores in enumerate(value.get("scores", ())):
         for attribute, score in scores.items():
@@ -352,17 +360,17 @@ def measures(kind: str, value: Mapping[str, Any]) -> Iterable[tuple[str, str, Ha
         yield "marked errors", "", 0, float(sum(span.get("weight", 1) for span in value["spans"]))
 
 
-def steps_of(text: str) -> list[str]:
+def split_steps(text: str) -> list[str]:
     """Split a solution into its reasoning steps: the non-blank lines."""
     return [line for line in text.splitlines() if line.strip()]
 
 
-def _by_number(values: Sequence[Any], shown: ShownItem) -> list[Any]:
+def _sort_by_response_number(values: Sequence[Any], shown: ShownItem) -> list[Any]:
     """Reorder values from display order to response number."""
     return [value for _, value in sorted(zip(shown.order, values, strict=True), key=lambda pair: pair[0])]
 
 
-def _one_of(form: Form, name: str, choices: Sequence[str]) -> str:
+def _read_choice(form: Form, name: str, choices: Sequence[str]) -> str:
     value = form.get(name, "")
     if value in choices:
         return value
@@ -371,7 +379,7 @@ def _one_of(form: Form, name: str, choices: Sequence[str]) -> str:
     raise UserError(t("{value!r} is none of {choices}", value, ", ".join(choices)), where=name)
 
 
-def _whole(text: str, name: str, low: int, high: int) -> int:
+def _parse_int(text: str, name: str, low: int, high: int) -> int:
     if text.lstrip("-").isdigit() and text.isascii() and low <= int(text) <= high:
         return int(text)
     if not text:

@@ -23,14 +23,14 @@ from sqlalchemy import Connection, Engine, Row, insert, select, update
 
 from preftune.errors import UserError
 from preftune.feedback import people
-from preftune.feedback.database import exclusive, log, random_setting, set_setting
-from preftune.feedback.judgements import JUDGED
-from preftune.feedback.person_tasks import choose_tasks, tested
+from preftune.feedback.database import get_or_create_random_setting, locked_transaction, log_event, set_setting
+from preftune.feedback.judgements import ANNOTATED_STATES
+from preftune.feedback.person_tasks import get_screening_status, replace_person_tasks
 from preftune.feedback.schema import assignments, events, links, persons, tasks
 
-CAME = "came by a link"
+JOINED_BY_LINK_EVENT = "came by a link"
 """The audit log event that records when a person started working for a join link."""
-MOST_PLACES = 100_000
+MAX_PLACES = 100_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class Visitor:
 
 
 @dataclass(frozen=True, slots=True)
-class OpenLink:
+class JoinLink:
     """A join link as the administrator sees it."""
 
     id: int
@@ -60,7 +60,7 @@ class OpenLink:
 
 
 @dataclass(frozen=True, slots=True)
-class Share:
+class WorkerProgress:
     """A crowd worker's progress towards the number of annotations that their link asks for."""
 
     done: int
@@ -80,7 +80,7 @@ class Share:
         return urlsplit(self.address).hostname or ""
 
 
-def open_link(
+def create_join_link(
     engine: Engine,
     name: str,
     by: int | None,
@@ -89,7 +89,7 @@ def open_link(
     wanted: int | None = None,
     of_tasks: Sequence[int] = (),
     code: str = "",
-    days: float = people.INVITED_DAYS,
+    days: float = people.INVITATION_DAYS,
 ) -> str:
     """Create a join link and return its token. Only the token's hash is stored.
 
@@ -98,9 +98,9 @@ def open_link(
     """
     name = name.strip()
     code = code.strip() or secrets.token_hex(4).upper()
-    if not 0 < len(name) <= people.LONGEST_NAME:
+    if not 0 < len(name) <= people.MAX_NAME_LENGTH:
         raise UserError("a name has 1 to 80 characters", where="name")
-    if not 0 < places <= MOST_PLACES or (wanted is not None and wanted < 1) or not 0 < days <= 366:
+    if not 0 < places <= MAX_PLACES or (wanted is not None and wanted < 1) or not 0 < days <= 366:
         raise UserError("a number is too small or too large", where="link")
     if "://" in code and not (code.startswith("https://") and urlsplit(code).hostname):
         raise UserError("the address to return to must begin with https://", where="code")
@@ -108,12 +108,12 @@ def open_link(
         raise UserError("the completion code is too long", where="code")
     token = secrets.token_urlsafe(16)
     now = time.time()
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         if set(of_tasks) - set(connection.scalars(select(tasks.c.id))):
             raise UserError("there is no such task", where="tasks", fix="Reload the page.")
         row = {
             "name": name,
-            "token": people.hashed(token),
+            "token": people.hash_token(token),
             "tasks": list(of_tasks),
             "places": places,
             "wanted": wanted,
@@ -122,29 +122,29 @@ def open_link(
             "created": now,
         }
         link = connection.scalar(insert(links).values(row).returning(links.c.id))
-        log(connection, by, "made a link", {"link": link})
+        log_event(connection, by, "made a link", {"link": link})
     return token
 
 
-def set_closed(engine: Engine, link: int, closed: bool, by: int | None) -> None:
+def set_link_closed(engine: Engine, link: int, closed: bool, by: int | None) -> None:
     """Close a join link to new people, or reopen it. People who have already joined can continue."""
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         values = {"closed": time.time() if closed else None}
         if connection.execute(update(links).where(links.c.id == link).values(values)).rowcount:
-            log(connection, by, "closed a link" if closed else "opened a link again", {"link": link})
+            log_event(connection, by, "closed a link" if closed else "opened a link again", {"link": link})
 
 
-def all_links(engine: Engine) -> list[OpenLink]:
+def list_join_links(engine: Engine) -> list[JoinLink]:
     """Return all join links with their visitors, newest first."""
     with engine.connect() as connection:
         names: dict[int, str] = dict(connection.execute(select(tasks.c.id, tasks.c.name)).all())
-        done = _judged(connection)
+        done = _count_annotations_by_link(connection)
         visitors = defaultdict(list)
         accounts = {row.id: row for row in connection.execute(select(persons.c.id, persons.c.name, persons.c.disabled))}
         for (person, link), count in done.items():
             visitors[link].append(Visitor(person, accounts[person].name, accounts[person].disabled, count))
         return [
-            OpenLink(
+            JoinLink(
                 row.id,
                 row.name,
                 tuple(names[task] for task in row.tasks),
@@ -152,28 +152,28 @@ def all_links(engine: Engine) -> list[OpenLink]:
                 row.wanted,
                 row.code,
                 row.expires,
-                _closed(row) is None,
+                _get_closed_reason(row) is None,
                 tuple(visitors[row.id]),
             )
             for row in connection.execute(select(links).order_by(links.c.id.desc()))
         ]
 
 
-def offer(engine: Engine, token: str) -> Row[Any] | None:
+def find_join_link(engine: Engine, token: str) -> Row[Any] | None:
     """Return the join link with this token, even if it is closed, or None."""
     with engine.connect() as connection:
-        return _link(connection, token)
+        return _find_link(connection, token)
 
 
-def check_open(engine: Engine, token: str, outside_id: str) -> None:
+def check_can_join(engine: Engine, token: str, outside_id: str) -> None:
     """Raise UserError if this person cannot join through the link, so that they know before filling in the form."""
     with engine.connect() as connection:
-        link = _link(connection, token)
+        link = _find_link(connection, token)
         if link is not None:
-            _admitted(connection, link, outside_id)
+            _check_admission(connection, link, outside_id)
 
 
-def come(engine: Engine, token: str, name: str, outside_id: str = "", language: str = "en") -> str:
+def join_by_link(engine: Engine, token: str, name: str, outside_id: str = "", language: str = "en") -> str:
     """Join or return through a link, and return a new session token.
 
     `outside_id` is the person's id on a crowdsourcing platform: the same id is the same account on every link. People
@@ -181,18 +181,18 @@ def come(engine: Engine, token: str, name: str, outside_id: str = "", language: 
 
     Raises UserError if the link is closed or full, or the name is taken.
     """
-    name = name.strip()[: people.LONGEST_NAME]
+    name = name.strip()[: people.MAX_NAME_LENGTH]
     outside_id = outside_id.strip()[:200]
-    with exclusive(engine) as connection:
-        link = _link(connection, token)
+    with locked_transaction(engine) as connection:
+        link = _find_link(connection, token)
         if link is None:
             raise UserError("there is no such link", where="link", fix="Ask whoever sent it to you for a new one.")
-        account = _admitted(connection, link, outside_id)
+        account = _check_admission(connection, link, outside_id)
         if account is None:
             person = people.create_account(
                 connection,
                 role="annotator",
-                name=_free_name(connection, name, outside_id),
+                name=_choose_free_name(connection, name, outside_id),
                 outside_id=outside_id or None,
                 language=language,
             )
@@ -200,18 +200,18 @@ def come(engine: Engine, token: str, name: str, outside_id: str = "", language: 
             person = account.id
         if account is None or account.link != link.id:
             connection.execute(update(persons).where(persons.c.id == person).values(link=link.id))
-            choose_tasks(connection, person, link.tasks)
-            log(connection, person, CAME, {"link": link.id})
+            replace_person_tasks(connection, person, link.tasks)
+            log_event(connection, person, JOINED_BY_LINK_EVENT, {"link": link.id})
         return people.open_session(connection, person)
 
 
-def joined_by(engine: Engine, person: int) -> int | None:
+def get_person_link(engine: Engine, person: int) -> int | None:
     """Return the id of the join link that a person works for, or None."""
     with engine.connect() as connection:
         return connection.scalar(select(persons.c.link).where(persons.c.id == person))
 
 
-def share(engine: Engine, person: int, nothing_left: bool = False) -> Share | None:
+def get_worker_progress(engine: Engine, person: int, nothing_left: bool = False) -> WorkerProgress | None:
     """Return the progress of a person who joined through a link, or None for anyone else.
 
     The work is complete after the requested number of annotations. If nothing is left for them, it is also complete
@@ -223,23 +223,23 @@ def share(engine: Engine, person: int, nothing_left: bool = False) -> Share | No
         ).first()
         if link is None:
             return None
-        done = _judged(connection, person)[person, link.id]
+        done = _count_annotations_by_link(connection, person)[person, link.id]
         complete = link.wanted is not None and done >= link.wanted
-        failed = nothing_left and not complete and bool(tested(connection, person).closed)
+        failed = nothing_left and not complete and bool(get_screening_status(connection, person).closed)
         if nothing_left and not complete and done and not failed:
             skipped = select(assignments.c.id).where(assignments.c.person == person, assignments.c.state == "skipped")
             complete = connection.scalar(skipped.limit(1)) is None
     if link.code.startswith("https://"):
         code = dict(parse_qsl(urlsplit(link.code).query)).get("cc", "")
-        return Share(done, link.wanted, complete, code, link.code, failed)
-    return Share(done, link.wanted, complete, link.code, "", failed)
+        return WorkerProgress(done, link.wanted, complete, code, link.code, failed)
+    return WorkerProgress(done, link.wanted, complete, link.code, "", failed)
 
 
-def _link(connection: Connection, token: str) -> Row[Any] | None:
-    return connection.execute(select(links).where(links.c.token == people.hashed(token))).first()
+def _find_link(connection: Connection, token: str) -> Row[Any] | None:
+    return connection.execute(select(links).where(links.c.token == people.hash_token(token))).first()
 
 
-def _admitted(connection: Connection, link: Row[Any], outside_id: str) -> Row[Any] | None:
+def _check_admission(connection: Connection, link: Row[Any], outside_id: str) -> Row[Any] | None:
     """Return a visitor's existing account, or None if they are new. Raises UserError if they cannot join."""
     account = None
     if outside_id:
@@ -249,10 +249,10 @@ def _admitted(connection: Connection, link: Row[Any], outside_id: str) -> Row[An
             "this account is not open to links", where="link", fix="Sign in, or ask whoever sent you the link."
         )
     joined = set()
-    for person, visits in _visits(connection).items():
+    for person, visits in _load_visits(connection).items():
         if any(link_id == link.id for _, link_id in visits):
             joined.add(person)
-    reason = _closed(link)
+    reason = _get_closed_reason(link)
     if not reason and len(joined) >= link.places:
         reason = "everybody who was needed has joined"
     if reason and (account is None or account.id not in joined):
@@ -260,7 +260,7 @@ def _admitted(connection: Connection, link: Row[Any], outside_id: str) -> Row[An
     return account
 
 
-def _closed(link: Row[Any]) -> str | None:
+def _get_closed_reason(link: Row[Any]) -> str | None:
     """Return the reason why nobody can join through a link, or None if it is open."""
     if link.closed is not None:
         return "this link is closed"
@@ -269,13 +269,13 @@ def _closed(link: Row[Any]) -> str | None:
     return None
 
 
-def _free_name(connection: Connection, name: str, outside_id: str) -> str:
+def _choose_free_name(connection: Connection, name: str, outside_id: str) -> str:
     """Return an unused name for a new account.
 
     A worker with a platform id gets a numeric suffix if the name is taken. Anyone else has to choose another name,
     because two people must not share an account.
     """
-    wanted = name or outside_id[: people.LONGEST_NAME]
+    wanted = name or outside_id[: people.MAX_NAME_LENGTH]
     if not wanted:
         raise UserError("a name has 1 to 80 characters", where="name")
     taken = set(connection.scalars(select(persons.c.name).where(persons.c.name.startswith(wanted, autoescape=True))))
@@ -293,10 +293,12 @@ def _free_name(connection: Connection, name: str, outside_id: str) -> str:
     return candidate
 
 
-def _visits(connection: Connection, person: int | None = None) -> dict[int, list[tuple[float, int]]]:
+def _load_visits(connection: Connection, person: int | None = None) -> dict[int, list[tuple[float, int]]]:
     """Return each person's visits as `(time, link)`, oldest first."""
     query = (
-        select(events.c.person, events.c.created, events.c.details).where(events.c.what == CAME).order_by(events.c.id)
+        select(events.c.person, events.c.created, events.c.details)
+        .where(events.c.what == JOINED_BY_LINK_EVENT)
+        .order_by(events.c.id)
     )
     if person is not None:
         query = query.where(events.c.person == person)
@@ -306,14 +308,16 @@ def _visits(connection: Connection, person: int | None = None) -> dict[int, list
     return dict(visits)
 
 
-def _judged(connection: Connection, person: int | None = None) -> Counter[tuple[int, int]]:
+def _count_annotations_by_link(connection: Connection, person: int | None = None) -> Counter[tuple[int, int]]:
     """Count annotations by person and link. Each one belongs to the link that the person had most recently used."""
-    visits = _visits(connection, person)
+    visits = _load_visits(connection, person)
     counts = Counter[tuple[int, int]]()
     for visitor, history in visits.items():
         for _, link in history:
             counts[visitor, link] = 0
-    query = select(assignments.c.person, assignments.c.expires).where(assignments.c.state.in_((*JUDGED, "withdrawn")))
+    query = select(assignments.c.person, assignments.c.expires).where(
+        assignments.c.state.in_((*ANNOTATED_STATES, "withdrawn"))
+    )
     if person is not None:
         query = query.where(assignments.c.person == person)
     for visitor, finished_at in connection.execute(query):
@@ -327,20 +331,20 @@ def _judged(connection: Connection, person: int | None = None) -> Counter[tuple[
 # --- Links to single pages ---
 
 
-PAGES_KEY = "shared"
+SIGNING_KEY_SETTING = "shared"
 
 
-def share_page(engine: Engine, about: Mapping[str, Any], days: float) -> str:
+def create_page_token(engine: Engine, about: Mapping[str, Any], days: float) -> str:
     """Return a signed token for the page that `about` describes, valid for `days`."""
     content = json.dumps([dict(about), round(time.time() + 86400 * days)], ensure_ascii=False).encode()
     text = urlsafe_b64encode(content).decode().rstrip("=")
-    return f"{text}.{_signature(engine, text)}"
+    return f"{text}.{_sign(engine, text)}"
 
 
-def shared_page(engine: Engine, token: str) -> tuple[dict[str, Any], float]:
+def verify_page_token(engine: Engine, token: str) -> tuple[dict[str, Any], float]:
     """Return a page token's subject and expiry. Raises UserError if it has expired or this project did not sign it."""
     text, _, signature = token.partition(".")
-    if not hmac.compare_digest(signature.encode(), _signature(engine, text).encode()):
+    if not hmac.compare_digest(signature.encode(), _sign(engine, text).encode()):
         raise UserError("this link does not open any more", fix="Ask whoever sent it to you for a new one.")
     about, until = json.loads(urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     if until < time.time():
@@ -348,11 +352,11 @@ def shared_page(engine: Engine, token: str) -> tuple[dict[str, Any], float]:
     return about, until
 
 
-def end_shared_pages(engine: Engine) -> None:
+def revoke_page_tokens(engine: Engine) -> None:
     """Revoke all links to single pages by rotating the signing key."""
-    set_setting(engine, PAGES_KEY, secrets.token_hex(32))
+    set_setting(engine, SIGNING_KEY_SETTING, secrets.token_hex(32))
 
 
-def _signature(engine: Engine, text: str) -> str:
-    key = bytes.fromhex(random_setting(engine, PAGES_KEY, 32))
+def _sign(engine: Engine, text: str) -> str:
+    key = bytes.fromhex(get_or_create_random_setting(engine, SIGNING_KEY_SETTING, 32))
     return hmac.new(key, text.encode(), hashlib.sha256).hexdigest()[:40]

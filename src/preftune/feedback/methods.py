@@ -17,22 +17,22 @@ from sqlalchemy import Engine
 from preftune.data import held_out
 from preftune.data.formats.identity import prompt_key
 from preftune.data.formats.order import strict_pairs
-from preftune.data.held_out import FIFTH
-from preftune.data.packing.tokenized_record import TokenizedRecord, judgements
-from preftune.data.records import FACTS, Example, Message, Response
-from preftune.data.tables.values import is_picture
+from preftune.data.held_out import DEFAULT_HELD_OUT_SHARE
+from preftune.data.packing.tokenized_record import TokenizedRecord, build_annotation_fields
+from preftune.data.records import RETRIEVAL_KEY, Example, Message, Response
+from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
-from preftune.feedback.database import SPLIT_SETTING, setting
+from preftune.feedback.database import SPLIT_SETTING, get_setting
 from preftune.language import t
 from preftune.methods import METHODS
 from preftune.runs.manifest import SplitRule
-from preftune.training.suggested import FOR_FEW, FOR_TONE
+from preftune.training.suggested import SMALL_DATA_SETTINGS, TONE_SETTINGS
 
-ON_A_LAPTOP: Mapping[str, str] = {**FOR_FEW, "ability_test": "true"}
-ABOUT = {"dpo": "preferences", "kto": "ratings", "diffusion_dpo": "preferences"}
+LAPTOP_SETTINGS: Mapping[str, str] = {**SMALL_DATA_SETTINGS, "ability_test": "true"}
+FEEDBACK_KINDS = {"dpo": "preferences", "kto": "ratings", "diffusion_dpo": "preferences"}
 """The kind of feedback that each method uses, in one word."""
-BY_METHOD: Mapping[str, Mapping[str, str]] = {
-    "dpo": FOR_TONE,
+METHOD_SETTINGS: Mapping[str, Mapping[str, str]] = {
+    "dpo": TONE_SETTINGS,
     "kto": {"lr": "1e-4"},
     "sft": {"lr": "2e-4"},
     "distill": {"lr": "2e-4", "rollout.max_new_tokens": "128"},
@@ -42,7 +42,7 @@ BY_METHOD: Mapping[str, Mapping[str, str]] = {
 
 
 @dataclass(frozen=True)
-class Suggestion:
+class MethodSuggestion:
     """A training method, and the records that it can use."""
 
     method: str
@@ -67,7 +67,7 @@ class Suggestion:
     @property
     def draws(self) -> bool:
         """Whether it trains an image generation model."""
-        return draws(self.method)
+        return is_image_method(self.method)
 
     @property
     def comments(self) -> int:
@@ -82,48 +82,52 @@ class Suggestion:
     @property
     def settings(self) -> dict[str, str]:
         """Command-line settings for a small dataset on a computer without a large GPU."""
-        training_records = len(self.records) * (1 - FIFTH)
-        steps_per_epoch = -(-training_records // int(ON_A_LAPTOP["prompts_per_step"]))  # rounded up
-        steps = steps_per_epoch * int(ON_A_LAPTOP["epochs"])
-        laptop = {name: value for name, value in ON_A_LAPTOP.items() if name not in METHODS[self.method].config.unused}
+        training_records = len(self.records) * (1 - DEFAULT_HELD_OUT_SHARE)
+        steps_per_epoch = -(-training_records // int(LAPTOP_SETTINGS["prompts_per_step"]))  # rounded up
+        steps = steps_per_epoch * int(LAPTOP_SETTINGS["epochs"])
+        laptop = {
+            name: value for name, value in LAPTOP_SETTINGS.items() if name not in METHODS[self.method].config.unused
+        }
         return {
             **laptop,
-            **BY_METHOD[self.method],
+            **METHOD_SETTINGS[self.method],
             "eval_every": str(max(1, round(steps / 6))),
             "save_every": "10",
             **self.more,
         }
 
 
-def suggestions(records: Sequence[Example], guideline: str = "") -> list[Suggestion]:
+def suggest_methods(records: Sequence[Example], guideline: str = "") -> list[MethodSuggestion]:
     """Suggest the methods that fit the records.
 
     The one that can use the most records comes first. Distillation from comments and from the guideline comes last.
     """
-    records = [replace(record, responses=tuple(map(_with_one_score, record.responses))) for record in records]
-    image_records = list(filter(_has_pictures, records))
-    text_records = [record for record in records if not _has_pictures(record)]
+    records = [replace(record, responses=tuple(map(_average_attribute_scores, record.responses))) for record in records]
+    image_records = list(filter(_has_image_responses, records))
+    text_records = [record for record in records if not _has_image_responses(record)]
     image_pairs = [record for record in image_records if strict_pairs(record)]
-    good_images = [record for record in _halves(_exclude(image_records, image_pairs)) if record.responses[0].label]
-    compared = usable("dpo", text_records)
-    rated = _halves(_exclude(text_records, compared))
+    good_images = [
+        record for record in _binarize_scores(_exclude(image_records, image_pairs)) if record.responses[0].label
+    ]
+    compared = filter_usable_records("dpo", text_records)
+    rated = _binarize_scores(_exclude(text_records, compared))
     written = list(filter(_has_written_response, text_records))
     candidates = [
-        Suggestion("dpo", "comparisons", "DPO learns from pairs which answer people prefer.", compared),
-        Suggestion(
+        MethodSuggestion("dpo", "comparisons", "DPO learns from pairs which answer people prefer.", compared),
+        MethodSuggestion(
             "kto",
             "rated answers",
             "KTO learns from single answers: the better half counts as good, the other half as bad.",
             rated,
         ),
-        Suggestion("sft", "written answers", "SFT learns to answer as people wrote.", written),
-        Suggestion(
+        MethodSuggestion("sft", "written answers", "SFT learns to answer as people wrote.", written),
+        MethodSuggestion(
             "diffusion_dpo",
             "compared pictures",
             "Diffusion-DPO learns from pairs which picture people prefer.",
             image_pairs,
         ),
-        Suggestion(
+        MethodSuggestion(
             "diffusion_sft",
             "good pictures",
             "An image model learns to draw as the better half of the rated pictures.",
@@ -137,13 +141,13 @@ def suggestions(records: Sequence[Example], guideline: str = "") -> list[Suggest
         "The model reads them, and learns to answer so without them. "
         "The small model to begin with does not understand comments."
     )
-    candidates.append(Suggestion("distill", "comments and corrections", why, commented, teacher_context))
+    candidates.append(MethodSuggestion("distill", "comments and corrections", why, commented, teacher_context))
     if guideline:
         why = "The model reads it before each question, and learns to answer so without it."
         settings = {"teacher.system": json.dumps(guideline)}
         if commented:
             settings |= teacher_context
-        candidates.append(Suggestion("distill", "Learn this guideline by heart", why, text_records, settings))
+        candidates.append(MethodSuggestion("distill", "Learn this guideline by heart", why, text_records, settings))
     return [suggestion for suggestion in candidates if suggestion.records]
 
 
@@ -157,32 +161,34 @@ def _has_written_response(example: Example) -> bool:
     return any("annotator" in response.meta for response in example.responses)
 
 
-def usable(method: str, records: Sequence[Example]) -> list[Example]:
+def filter_usable_records(method: str, records: Sequence[Example]) -> list[Example]:
     """Return the records that a method can train on."""
     row = METHODS.get(method)
-    if draws(method):
-        return list(filter(_has_pictures, records))
+    if is_image_method(method):
+        return list(filter(_has_image_responses, records))
     if row is None or row.loss is None:
         raise UserError(
             t("`{method}` does not learn from votes", method), fix="Choose a method such as dpo, kto or sft."
         )
     return [
-        record for record in records if not isinstance(row.loss.select_responses(_judged(record), row.options()), str)
+        record
+        for record in records
+        if not isinstance(row.loss.select_responses(_to_label_only_record(record), row.options()), str)
     ]
 
 
-def draws(method: str) -> bool:
+def is_image_method(method: str) -> bool:
     """Return whether a method trains image generation (diffusion) models."""
     return method in METHODS and METHODS[method].config.draws
 
 
-def _has_pictures(example: Example) -> bool:
-    return bool(example.responses) and all(is_picture(response.text) for response in example.responses)
+def _has_image_responses(example: Example) -> bool:
+    return bool(example.responses) and all(is_project_image(response.text) for response in example.responses)
 
 
 def project_split_rule(engine: Engine) -> SplitRule:
     """Return a project's train/held-out split rule, which is that of the release that created it."""
-    return "first_turn" if setting(engine, SPLIT_SETTING) == "first_turn" else "prompt"
+    return "first_turn" if get_setting(engine, SPLIT_SETTING) == "first_turn" else "prompt"
 
 
 def select_training_prompts(prompts: Sequence[Any], rule: SplitRule) -> list[Any]:
@@ -197,35 +203,37 @@ def _to_turns(prompt: Any) -> str | tuple[Message, ...]:
         return prompt
     turns = []
     for turn in prompt:
-        extra = {FACTS: turn[FACTS]} if FACTS in turn else {}
+        extra = {RETRIEVAL_KEY: turn[RETRIEVAL_KEY]} if RETRIEVAL_KEY in turn else {}
         turns.append(Message(turn["role"], turn["content"], extra))
     return tuple(turns)
 
 
-def split(records: Sequence[Example], rule: SplitRule = held_out.DEFAULT_RULE) -> tuple[list[Example], list[Example]]:
+def split_held_out(
+    records: Sequence[Example], rule: SplitRule = held_out.DEFAULT_RULE
+) -> tuple[list[Example], list[Example]]:
     """Split records into training records and held-out ones, which no model of the project has seen."""
     if len(set(map(prompt_key, records))) < 5:
         raise UserError("there are too few different questions to train on", fix="Judge at least 20, better 50.")
-    return held_out.split(records, FIFTH, rule)
+    return held_out.split_examples(records, DEFAULT_HELD_OUT_SHARE, rule)
 
 
-def _judged(example: Example) -> TokenizedRecord:
+def _to_label_only_record(example: Example) -> TokenizedRecord:
     """Build a record with the example's labels and no tokens, which is enough for a loss to select responses."""
     no_tokens = np.zeros(0, dtype=np.int64)
     count = len(example.responses)
     return TokenizedRecord(
-        example.id, example.where, no_tokens, (no_tokens,) * count, (True,) * count, **judgements(example)
+        example.id, example.where, no_tokens, (no_tokens,) * count, (True,) * count, **build_annotation_fields(example)
     )
 
 
-def _with_one_score(response: Response) -> Response:
+def _average_attribute_scores(response: Response) -> Response:
     """Replace per-attribute scores (helpful, honest and so on) with their mean."""
     if not isinstance(response.score, Mapping):
         return response
     return replace(response, score=fmean(response.score.values()))
 
 
-def _halves(records: Sequence[Example]) -> list[Example]:
+def _binarize_scores(records: Sequence[Example]) -> list[Example]:
     """Convert scores to binary labels by a median split: the better half of all responses is good, the rest is bad.
 
     If at least half have the highest score, only those are good. If all scores are equal, no records are returned.

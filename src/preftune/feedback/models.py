@@ -12,23 +12,29 @@ from typing import Any, Self
 import numpy as np
 from sqlalchemy import Engine, func, select, update
 
-from preftune.data.annotators import raw_agreement
+from preftune.data.annotators import compute_raw_agreement
 from preftune.data.formats.identity import omit_passages, prompt_key
-from preftune.data.records import FACTS, Example, Message
+from preftune.data.records import RETRIEVAL_KEY, Example, Message
 from preftune.errors import UserError
-from preftune.evaluation.ratings import Ladder, ModelComparison, bradley_terry, holds_for_others, mean_scores
-from preftune.evaluation.verdict import Verdict, best_model, ranked, verdict
-from preftune.feedback.database import exclusive, log
-from preftune.feedback.judgements import COUNTS, PRESENT, SAID, Judgement, counted
-from preftune.feedback.kinds import measures, preferences
-from preftune.feedback.progress import TaskProgress, task_progress
+from preftune.evaluation.ratings import (
+    Leaderboard,
+    ModelComparison,
+    estimate_mean_scores,
+    fit_bradley_terry,
+    preference_generalizes,
+)
+from preftune.evaluation.verdict import Verdict, assign_ranks, decide_verdict, describe_best_model
+from preftune.feedback.database import locked_transaction, log_event
+from preftune.feedback.judgements import ANNOTATION_JOIN, IS_COUNTED, IS_NOT_DELETED, Annotation, load_valid_annotations
+from preftune.feedback.kinds import iter_comparable_values, iter_pairwise_outcomes
+from preftune.feedback.progress import TaskProgress, get_task_progress
 from preftune.feedback.schema import items, responses, tasks
 from preftune.feedback.schema import judgements as stored
 from preftune.language import t
 
 EFFECT_RIDGE = 0.1
 """Ridge penalty on the length and position effects. Without it, a few annotations could make them unbounded."""
-NAMED = "named models"
+MODELS_NAMED_EVENT = "named models"
 """The audit log event for assigning model names to a task's responses."""
 
 
@@ -55,7 +61,7 @@ class ModelDuel:
 
 
 @dataclass(frozen=True, slots=True)
-class Mean:
+class ModelMean:
     """A model's mean label with its 95% interval, adjusted as if every annotator had labeled every model."""
 
     about: str
@@ -72,7 +78,7 @@ class Mean:
     """Whether it is significantly better than every other model."""
 
 
-def duels(comparisons: Sequence[ModelComparison], order: Sequence[str]) -> list[ModelDuel]:
+def compute_head_to_head(comparisons: Sequence[ModelComparison], order: Sequence[str]) -> list[ModelDuel]:
     """Return the head-to-head record of every compared pair of models, sorted by the model order `order`."""
     position = {name: index for index, name in enumerate(order)}
     by_pair: dict[tuple[str, str], list[ModelComparison]] = defaultdict(list)
@@ -86,7 +92,7 @@ def duels(comparisons: Sequence[ModelComparison], order: Sequence[str]) -> list[
         group = by_pair[first, second]
         outcomes = [comparison.outcome for comparison in group]
         prompts = [comparison.prompt for comparison in group]
-        pair_verdict = verdict(outcomes, [comparison.gap for comparison in group], prompts, pairs=len(by_pair))
+        pair_verdict = decide_verdict(outcomes, [comparison.gap for comparison in group], prompts, pairs=len(by_pair))
         share_per_vote = 1 / len(group)
         won = outcomes.count(1)
         lost = outcomes.count(0)
@@ -100,7 +106,7 @@ def duels(comparisons: Sequence[ModelComparison], order: Sequence[str]) -> list[
             low=pair_verdict.share.low,
             high=pair_verdict.share.high,
             verdict=pair_verdict,
-            holds_for_others=holds_for_others(outcomes, [comparison.annotator for comparison in group], prompts),
+            holds_for_others=preference_generalizes(outcomes, [comparison.annotator for comparison in group], prompts),
             better=won * share_per_vote,
             worse=lost * share_per_vote,
         )
@@ -109,10 +115,10 @@ def duels(comparisons: Sequence[ModelComparison], order: Sequence[str]) -> list[
 
 
 @dataclass(frozen=True)
-class Ranking:
+class ModelRanking:
     """A leaderboard of models, with at most one that stands out."""
 
-    ladder: Ladder | None = None
+    ladder: Leaderboard | None = None
     duels: Sequence[ModelDuel] = ()
     best: str = ""
     """The model that people in general prefer."""
@@ -146,10 +152,10 @@ class Ranking:
         """A sentence that says which model people prefer."""
         if not self.ladder:
             return ""
-        return best_model(self.ladder, self.favourite, self.favourite_for_length)
+        return describe_best_model(self.ladder, self.favourite, self.favourite_for_length)
 
 
-def groups(comparisons: Sequence[ModelComparison]) -> list[list[ModelComparison]]:
+def split_connected_components(comparisons: Sequence[ModelComparison]) -> list[list[ModelComparison]]:
     """Split comparisons into the connected components of the comparison graph, largest first.
 
     Models in different components cannot be ranked against each other.
@@ -166,45 +172,47 @@ def groups(comparisons: Sequence[ModelComparison]) -> list[list[ModelComparison]
     return sorted(by_component.values(), key=len, reverse=True)
 
 
-def ranking(comparisons: Sequence[ModelComparison]) -> Ranking:
+def rank_models(comparisons: Sequence[ModelComparison]) -> ModelRanking:
     """Rank models by the verdicts on all pairs of them. The ranking is empty if there are no comparisons."""
     if not comparisons:
-        return Ranking()
-    fitted = _rated(comparisons)
-    pairs = duels(comparisons, [rating.model for rating in fitted.ratings])
+        return ModelRanking()
+    fitted = _fit_ratings(comparisons)
+    pairs = compute_head_to_head(comparisons, [rating.model for rating in fitted.ratings])
     verdicts = {(duel.first, duel.second): duel.verdict for duel in pairs}
-    ladder = ranked(fitted, verdicts)
-    winner = _first(ladder)
+    ladder = assign_ranks(fitted, verdicts)
+    winner = _find_clear_winner(ladder)
     if not winner:
-        return Ranking(ladder, pairs, favourite_for_length=_first(ranked(fitted, verdicts, by_length=True)))
+        return ModelRanking(
+            ladder, pairs, favourite_for_length=_find_clear_winner(assign_ranks(fitted, verdicts, by_length=True))
+        )
     if all(duel.holds_for_others for duel in pairs if winner in (duel.first, duel.second)):
-        return Ranking(ladder, pairs, best=winner)
-    return Ranking(ladder, pairs, favourite=winner)
+        return ModelRanking(ladder, pairs, best=winner)
+    return ModelRanking(ladder, pairs, favourite=winner)
 
 
-def _first(ladder: Ladder) -> str:
+def _find_clear_winner(ladder: Leaderboard) -> str:
     """Return the model that is better than all others, or an empty string."""
     return next((rating.model for rating in ladder.ratings if rating.worst_rank == 1), "")
 
 
-def _rated(comparisons: Sequence[ModelComparison]) -> Ladder:
+def _fit_ratings(comparisons: Sequence[ModelComparison]) -> Leaderboard:
     """Fit Bradley-Terry ratings, controlling for length only if longer responses are favored.
 
     A model that wins with shorter responses is not penalized for it.
     """
-    corrected = bradley_terry(comparisons, effect_ridge=EFFECT_RIDGE)
+    corrected = fit_bradley_terry(comparisons, effect_ridge=EFFECT_RIDGE)
     if next(effect.value for effect in corrected.effects if effect.name == "longer") > 0:
         return corrected
     equally_long = [replace(comparison, effects={**comparison.effects, "longer": 0.0}) for comparison in comparisons]
-    return replace(corrected, ratings=bradley_terry(equally_long, effect_ridge=EFFECT_RIDGE).ratings)
+    return replace(corrected, ratings=fit_bradley_terry(equally_long, effect_ridge=EFFECT_RIDGE).ratings)
 
 
-def means(judgements: Sequence[Judgement]) -> list[Mean]:
+def compute_model_means(judgements: Sequence[Annotation]) -> list[ModelMean]:
     """Compute each model's mean for every numeric measure and attribute, best model first."""
     labels: dict[tuple[str, str], list[tuple[float, str, str, int]]] = defaultdict(list)
-    prompt_keys = questions(judgements)
+    prompt_keys = map_items_to_prompts(judgements)
     for annotation in judgements:
-        for measure, attribute, part, value in measures(annotation.kind, annotation.value):
+        for measure, attribute, part, value in iter_comparable_values(annotation.kind, annotation.value):
             if measure == "preferences":
                 continue
             response = part if measure == "ratings" and isinstance(part, int) else 0
@@ -216,16 +224,16 @@ def means(judgements: Sequence[Judgement]) -> list[Mean]:
     for (measure, attribute), rows in labels.items():
         values, models, annotators, item_ids = zip(*rows, strict=True)
         sign = -1 if measure == "marked errors" else 1
-        estimates = mean_scores(values, models, annotators, [prompt_keys[item] for item in item_ids], sign)
+        estimates = estimate_mean_scores(values, models, annotators, [prompt_keys[item] for item in item_ids], sign)
         distinct_annotations = {row[1:] for row in rows}
         counts = Counter(model for model, _, _ in distinct_annotations)
         for model in sorted(estimates, key=lambda model: -sign * estimates[model].value):
             estimate = estimates[model]
-            results.append(Mean(measure, attribute, model, *estimate[:3], counts[model], estimate.is_best))
+            results.append(ModelMean(measure, attribute, model, *estimate[:3], counts[model], estimate.is_best))
     return results
 
 
-def questions(judgements: Sequence[Judgement]) -> dict[int, Hashable]:
+def map_items_to_prompts(judgements: Sequence[Annotation]) -> dict[int, Hashable]:
     """Map each item to its prompt, the unit by which confidence intervals are clustered.
 
     Annotations of one prompt are correlated, even across items (say, each pair of three models). Items without a
@@ -243,18 +251,18 @@ def questions(judgements: Sequence[Judgement]) -> dict[int, Hashable]:
     return {item_id: prompt or item_id for item_id, prompt in prompts.items()}
 
 
-def battles(judgements: Sequence[Judgement]) -> list[ModelComparison]:
+def extract_model_comparisons(judgements: Sequence[Annotation]) -> list[ModelComparison]:
     """Extract a model comparison from each annotated pair of responses whose models are known and different.
 
     The covariate `first on screen` is 1 if the first model's response was displayed before the other, otherwise -1.
     `longer` is the log-ratio of their lengths.
     """
     comparisons = []
-    prompt_keys = questions(judgements)
+    prompt_keys = map_items_to_prompts(judgements)
     for vote in judgements:
         models = vote.models
         texts = vote.texts
-        for i, j, outcome in preferences(vote.kind, vote.value):
+        for i, j, outcome in iter_pairwise_outcomes(vote.kind, vote.value):
             first = models[i]
             second = models[j]
             if first is None or second is None or first == second:
@@ -269,7 +277,7 @@ def battles(judgements: Sequence[Judgement]) -> list[ModelComparison]:
 
 
 @dataclass(frozen=True, slots=True)
-class Unnamed:
+class UnnamedTask:
     """A task without model names, and the beginnings of its first item's responses."""
 
     task: int
@@ -277,13 +285,13 @@ class Unnamed:
     texts: Sequence[str]
 
 
-def unnamed(engine: Engine, task: int | None = None) -> list[Unnamed]:
+def find_tasks_without_model_names(engine: Engine, task: int | None = None) -> list[UnnamedTask]:
     """Return the tasks in which no response has a model name. With `task`, check only that task."""
     query = (
         select(tasks.c.id, tasks.c.name, func.min(items.c.id).label("first"))
         .join(items)
         .join(responses)
-        .where(PRESENT, tasks.c.id == task if task else tasks.c.id > 0)
+        .where(IS_NOT_DELETED, tasks.c.id == task if task else tasks.c.id > 0)
         .group_by(tasks.c.id, tasks.c.name)
         .having(func.count(responses.c.model) == 0)
         .order_by(tasks.c.id)
@@ -292,12 +300,12 @@ def unnamed(engine: Engine, task: int | None = None) -> list[Unnamed]:
     with engine.connect() as connection:
         rows = connection.execute(query).all()
         return [
-            Unnamed(row.id, row.name, connection.scalars(beginning.where(responses.c.item == row.first)).all())
+            UnnamedTask(row.id, row.name, connection.scalars(beginning.where(responses.c.item == row.first)).all())
             for row in rows
         ]
 
 
-def set_models(engine: Engine, task: int, names: Sequence[str], by: int | None) -> None:
+def set_model_names(engine: Engine, task: int, names: Sequence[str], by: int | None) -> None:
     """Name the model of each item's first response, second response and so on. Existing names are kept.
 
     Raises UserError if a name is missing.
@@ -306,15 +314,15 @@ def set_models(engine: Engine, task: int, names: Sequence[str], by: int | None) 
     if not names or not all(names):
         raise UserError("a model has no name yet", where="models", fix="Write a name for each answer.")
     of_task = select(items.c.id).where(items.c.task == task)
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         for number, name in enumerate(names):
             same = (responses.c.item.in_(of_task), responses.c.number == number, responses.c.model.is_(None))
             connection.execute(update(responses).where(*same).values(model=name))
-        log(connection, by, NAMED, {"task": task, "models": names})
+        log_event(connection, by, MODELS_NAMED_EVENT, {"task": task, "models": names})
 
 
 @dataclass(frozen=True)
-class Votes:
+class PairwiseVotes:
     """The votes on one model's responses against another's, by prompt."""
 
     task: TaskProgress
@@ -336,12 +344,12 @@ class Votes:
         return sum(map(len, self.by_question.values()))
 
 
-def votes(engine: Engine, task: str, first: str) -> Votes | None:
+def load_pairwise_votes(engine: Engine, task: str, first: str) -> PairwiseVotes | None:
     """Load the votes of the task with this name, from the viewpoint of model `first`. Return None for no such task."""
-    progress = next((row for row in task_progress(engine) if row.name == task), None)
+    progress = next((row for row in get_task_progress(engine) if row.name == task), None)
     if progress is None:
         return None
-    valid, _ = counted(engine, task)
+    valid, _ = load_valid_annotations(engine, task)
     by_question: dict[str, list[float]] = defaultdict(list)
     outcomes: list[float] = []
     annotators: list[str] = []
@@ -351,7 +359,7 @@ def votes(engine: Engine, task: str, first: str) -> Votes | None:
     for vote in valid:
         if vote.kind != "pair" or vote.is_verdict or first not in vote.models:
             continue
-        ((_, _, outcome),) = preferences(vote.kind, vote.value)
+        ((_, _, outcome),) = iter_pairwise_outcomes(vote.kind, vote.value)
         if vote.models[0] != first:
             outcome = 1 - outcome
         key = str(vote.item.meta.get("record", vote.item_id))
@@ -360,47 +368,53 @@ def votes(engine: Engine, task: str, first: str) -> Votes | None:
         by_question[key].append(outcome)
         annotators.append(vote.annotator)
         both_bad[key] += bool(vote.value.get("both_bad"))
-        if has_facts(vote.item.prompt):
+        if has_retrieved_context(vote.item.prompt):
             flagged = (vote.models[number] or "" for number in vote.value.get("invented", ()))
             hallucinating.setdefault(key, set()).update(flagged)
     max_votes = max(map(len, by_question.values()), default=0)
     agreement = float("nan")
     if max_votes > 1:
-        agreement = raw_agreement([row + [np.nan] * (max_votes - len(row)) for row in by_question.values()])
-    generalizes = holds_for_others(outcomes, annotators, prompt_keys)
-    return Votes(progress, dict(by_question), len(set(annotators)), both_bad, agreement, generalizes, hallucinating)
+        agreement = compute_raw_agreement([row + [np.nan] * (max_votes - len(row)) for row in by_question.values()])
+    generalizes = preference_generalizes(outcomes, annotators, prompt_keys)
+    return PairwiseVotes(
+        progress, dict(by_question), len(set(annotators)), both_bad, agreement, generalizes, hallucinating
+    )
 
 
-def comments(engine: Engine) -> dict[str, list[str]]:
+def load_comments_by_prompt(engine: Engine) -> dict[str, list[str]]:
     """Return the annotators' comments, keyed by the `stored_prompt_key` of their prompt."""
-    query = select(items.c.prompt, stored.c.comment).select_from(SAID).where(COUNTS, stored.c.comment.is_not(None))
+    query = (
+        select(items.c.prompt, stored.c.comment)
+        .select_from(ANNOTATION_JOIN)
+        .where(IS_COUNTED, stored.c.comment.is_not(None))
+    )
     by_prompt = defaultdict[str, list[str]](list)
     with engine.connect() as connection:
         for prompt, comment in connection.execute(query.order_by(stored.c.id)):
-            by_prompt[key_of(prompt)].append(comment)
+            by_prompt[stored_prompt_key(prompt)].append(comment)
     return by_prompt
 
 
-def answers_in(engine: Engine, task: int) -> set[tuple[str, str]]:
+def load_task_responses(engine: Engine, task: int) -> set[tuple[str, str]]:
     """Return the responses in a task as `(stored_prompt_key, text)` pairs."""
     query = (
         select(items.c.prompt, responses.c.text).join(responses).where(items.c.task == task, items.c.removed.is_(None))
     )
     with engine.connect() as connection:
-        return {(key_of(prompt), text) for prompt, text in connection.execute(query)}
+        return {(stored_prompt_key(prompt), text) for prompt, text in connection.execute(query)}
 
 
-def has_facts(prompt: Any) -> bool:
+def has_retrieved_context(prompt: Any) -> bool:
     """Return whether a stored (JSON) prompt starts with retrieved passages."""
-    return not isinstance(prompt, str) and bool(prompt) and FACTS in prompt[0]
+    return not isinstance(prompt, str) and bool(prompt) and RETRIEVAL_KEY in prompt[0]
 
 
-def key_of(prompt: Any) -> str:
+def stored_prompt_key(prompt: Any) -> str:
     """Return a key that is equal for stored prompts that ask the same, whether they are strings or lists of turns."""
     if isinstance(prompt, str):
         return prompt_key(Example(prompt, ()))
     turns = []
     for turn in prompt:
-        extra = {FACTS: turn[FACTS]} if FACTS in turn else {}
+        extra = {RETRIEVAL_KEY: turn[RETRIEVAL_KEY]} if RETRIEVAL_KEY in turn else {}
         turns.append(Message(turn["role"], turn["content"], extra))
     return prompt_key(Example(tuple(turns), ()))

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine, and_, insert, select, update
 
-from preftune.data.records import FACTS
+from preftune.data.records import RETRIEVAL_KEY
 from preftune.errors import UserError
-from preftune.feedback.database import exclusive, insert_new
-from preftune.feedback.kinds import KINDS, kind_of
+from preftune.feedback.database import build_dialect_insert, locked_transaction
+from preftune.feedback.kinds import KINDS, get_task_kind
 from preftune.feedback.schema import events, guidelines, items, responses, tasks
 from preftune.language import t
 
@@ -31,7 +31,7 @@ def add_task(
 
     Raises UserError if the existing task is of a different kind.
     """
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         task, _ = insert_task(connection, name, kind, overlap, options or {}, guideline)
     return task
 
@@ -53,7 +53,7 @@ def insert_task(
         "name": name,
         "kind": kind,
         "overlap": overlap,
-        "options": {**kind_of(kind).options, **options},
+        "options": {**get_task_kind(kind).options, **options},
         "created": time.time(),
     }
     task = connection.execute(insert(tasks).values(row).returning(tasks.c.id)).scalar_one()
@@ -63,26 +63,28 @@ def insert_task(
 
 NO_ANSWER = "(no answer)"
 """The text stored for an empty response. Pages translate it."""
-COMPARED = "Which answer is better? ("
+MODEL_COMPARISON_PREFIX = "Which answer is better? ("
 """Name prefix of tasks that compare a trained model with its predecessor. The run's name follows in the brackets."""
-DRAWN = "Which picture is better? ("
+IMAGE_COMPARISON_PREFIX = "Which picture is better? ("
 """The corresponding prefix for image models."""
-DELETED = "deleted an item"
+ITEM_DELETED_EVENT = "deleted an item"
 """The audit log event for deleting a single item."""
-TAKEN_BACK = "took an item back"
+ITEM_RESTORED_EVENT = "took an item back"
 """The audit log event for restoring a single item."""
 
 
-def deleted_alone(connection: Connection) -> set[int]:
+def find_individually_deleted_items(connection: Connection) -> set[int]:
     """Return the items that were deleted individually.
 
     They stay deleted when their file is uploaded again, unlike items that were deleted as a whole batch.
     """
     query = (
-        select(events.c.details, events.c.what).where(events.c.what.in_((DELETED, TAKEN_BACK))).order_by(events.c.id)
+        select(events.c.details, events.c.what)
+        .where(events.c.what.in_((ITEM_DELETED_EVENT, ITEM_RESTORED_EVENT)))
+        .order_by(events.c.id)
     )
     last_events = {row.details["item"]: row.what for row in connection.execute(query)}
-    return {item for item, event in last_events.items() if event == DELETED}
+    return {item for item, event in last_events.items() if event == ITEM_DELETED_EVENT}
 
 
 class Item(NamedTuple):
@@ -117,22 +119,22 @@ def insert_items(connection: Connection, task: int, new_items: Iterable[Item]) -
             wanted = f"{least}" if least == most else t("{least} to {most}", least, most)
             what = t("a task of kind {name} takes {wanted} responses, not {n}", kind.name, wanted, len(item.responses))
             raise UserError(what, where=t("record {number}", count))
-        by_digest.setdefault(digest(item), item)
+        by_digest.setdefault(hash_item(item), item)
     digests = list(by_digest)
     new = 0
     for start in range(0, len(digests), 500):
         batch = {key: by_digest[key] for key in digests[start : start + 500]}
-        new += _insert(connection, task, batch)
+        new += _insert_batch(connection, task, batch)
     return new, count - new
 
 
-def _insert(connection: Connection, task: int, by_digest: Mapping[str, Item]) -> int:
+def _insert_batch(connection: Connection, task: int, by_digest: Mapping[str, Item]) -> int:
     """Insert items that are keyed by digest, and return how many are new or restored."""
     rows = [
         {"task": task, "digest": key, "prompt": item.prompt, "meta": dict(item.meta), "gold": item.gold, "done": 0}
         for key, item in by_digest.items()
     ]
-    inserted = insert_new(connection, items).on_conflict_do_nothing().returning(items.c.digest, items.c.id)
+    inserted = build_dialect_insert(connection, items).on_conflict_do_nothing().returning(items.c.digest, items.c.id)
     added = {row.digest: row.id for row in connection.execute(inserted, rows)}
     response_rows = []
     for key, item in by_digest.items():
@@ -145,7 +147,7 @@ def _insert(connection: Connection, task: int, by_digest: Mapping[str, Item]) ->
     deleted = connection.execute(select(items.c.id, items.c.digest).where(existed, items.c.removed.is_not(None))).all()
     if not deleted:
         return len(added)
-    keep_deleted = deleted_alone(connection)
+    keep_deleted = find_individually_deleted_items(connection)
     restored = [row.digest for row in deleted if row.id not in keep_deleted]
     for key in restored:
         statement = update(items).where(items.c.task == task, items.c.digest == key)
@@ -153,7 +155,7 @@ def _insert(connection: Connection, task: int, by_digest: Mapping[str, Item]) ->
     return len(added) + len(restored)
 
 
-def digest(item: Item) -> str:
+def hash_item(item: Item) -> str:
     """Return the deduplication hash of an item.
 
     It covers the prompt and the responses, and the chat time or corpus segment if there is one, because the same words
@@ -162,8 +164,8 @@ def digest(item: Item) -> str:
     prompt: Any = item.prompt
     if isinstance(prompt, str):
         prompt = [{"role": "user", "content": prompt}]
-    if prompt and FACTS in prompt[0]:
-        system_prompt = prompt[0][FACTS]["before"]
+    if prompt and RETRIEVAL_KEY in prompt[0]:
+        system_prompt = prompt[0][RETRIEVAL_KEY]["before"]
         prompt = list(prompt[1:])
         if system_prompt:
             prompt.insert(0, {"role": "system", "content": system_prompt})

@@ -18,41 +18,41 @@ from argon2.exceptions import VerificationError
 from sqlalchemy import ColumnElement, Connection, Engine, Select, and_, delete, func, insert, literal, select, update
 
 from preftune.errors import UserError
-from preftune.feedback.database import exclusive, log
-from preftune.feedback.judgements import IS_NEWEST, JUDGED, SAID
-from preftune.feedback.person_tasks import choose_tasks
-from preftune.feedback.queue import set_counted
+from preftune.feedback.database import locked_transaction, log_event
+from preftune.feedback.judgements import ANNOTATED_STATES, ANNOTATION_JOIN, IS_NEWEST
+from preftune.feedback.person_tasks import replace_person_tasks
+from preftune.feedback.queue import set_annotator_counted
 from preftune.feedback.schema import assignments, events, judgements, persons, sessions, tokens
 from preftune.language import t
 
 Role = Literal["admin", "adjudicator", "annotator", "viewer"]
-IDLE = 7 * 86400.0
+SESSION_IDLE_SECONDS = 7 * 86400.0
 """Seconds without a request after which a session expires."""
-LONGEST = 30 * 86400.0
+SESSION_MAX_SECONDS = 30 * 86400.0
 """Seconds after which a session expires in any case."""
-SHORTEST_PASSWORD = 10
-LONGEST_NAME = 80
-INVITED_DAYS = 14
+MIN_PASSWORD_LENGTH = 10
+MAX_NAME_LENGTH = 80
+INVITATION_DAYS = 14
 """Days for which an invitation is valid."""
-MOST_INVITATIONS = 200
+MAX_INVITATIONS = 200
 """Maximum number of invitations created at once."""
-ADMINISTERS = and_(persons.c.role == "admin", persons.c.password.is_not(None), ~persons.c.disabled)
-MOST_SESSIONS = 20
+IS_ACTIVE_ADMIN = and_(persons.c.role == "admin", persons.c.password.is_not(None), ~persons.c.disabled)
+MAX_SESSIONS = 20
 """Maximum number of sessions that a browser keeps, one per project."""
-LENGTH = len(secrets.token_urlsafe(32))
+SESSION_TOKEN_LENGTH = len(secrets.token_urlsafe(32))
 """Length of a session token in characters."""
-MINUTE = 60.0
+TOKEN_USE_INTERVAL = 60.0
 """An API token's last use is recorded at most once per this many seconds."""
 ROLES: tuple[Role, ...] = ("admin", "adjudicator", "annotator", "viewer")
-JUDGES: tuple[Role, ...] = ("adjudicator", "annotator")
-ENTERED = "judges by the link alone"
+ANNOTATOR_ROLES: tuple[Role, ...] = ("adjudicator", "annotator")
+PASSWORDLESS_EVENT = "judges by the link alone"
 """The audit log event for a person who signs in by invitation link, without a password."""
 
 _hasher = PasswordHasher()
 
 
 @cache
-def _nobody() -> str:
+def _dummy_password_hash() -> str:
     """Return a hash to verify against when the account does not exist, so that timing does not reveal that."""
     return _hasher.hash(secrets.token_hex(8))
 
@@ -67,9 +67,9 @@ class Person:
     language: str
 
 
-def invite(engine: Engine, name: str, role: Role, by: int | None = None) -> str:
+def invite_person(engine: Engine, name: str, role: Role, by: int | None = None) -> str:
     """Invite one person (see `invite_people`) and return the invitation token."""
-    return invite_all(engine, [name], role, by)[0].token
+    return invite_people(engine, [name], role, by)[0].token
 
 
 class Invitation(NamedTuple):
@@ -80,14 +80,14 @@ class Invitation(NamedTuple):
     role: Role = "annotator"
 
 
-def invite_all(
+def invite_people(
     engine: Engine,
     names: Iterable[str],
     role: Role,
     by: int | None = None,
     *,
     of_tasks: Sequence[int] = (),
-    days: float = INVITED_DAYS,
+    days: float = INVITATION_DAYS,
 ) -> list[Invitation]:
     """Create accounts, each with a single-use invitation. `of_tasks` limits them to these tasks (default: all).
 
@@ -95,20 +95,20 @@ def invite_all(
     be handed to another person.
     """
     names = [name.strip() for name in names]
-    if not names or not all(0 < len(name) <= LONGEST_NAME for name in names):
+    if not names or not all(0 < len(name) <= MAX_NAME_LENGTH for name in names):
         raise UserError("a name has 1 to 80 characters", where="name")
-    if len(names) > MOST_INVITATIONS:
+    if len(names) > MAX_INVITATIONS:
         raise UserError("these are more than 200 names", where="name", fix="Invite them in several steps.")
-    with exclusive(engine) as connection:
-        taken = [name for name in names if _is_taken(connection, name)]
+    with locked_transaction(engine) as connection:
+        taken = [name for name in names if _is_name_taken(connection, name)]
         if taken:
             fix = "Choose another, or make a new link for them in the list."
             raise UserError(t("somebody has this name already: {taken}", ", ".join(taken)), where="name", fix=fix)
         invitations = []
         for name in names:
             person = create_account(connection, name=name, role=role)
-            choose_tasks(connection, person, of_tasks)
-            invitations.append(Invitation(name, _invitation(connection, person, by, days), role))
+            replace_person_tasks(connection, person, of_tasks)
+            invitations.append(Invitation(name, _issue_invitation(connection, person, by, days), role))
     return invitations
 
 
@@ -118,23 +118,25 @@ def create_account(connection: Connection, **values: Any) -> int:
     return connection.execute(insert(persons).values(row).returning(persons.c.id)).scalar_one()
 
 
-def invite_again(engine: Engine, person: int, by: int | None = None, *, days: float = INVITED_DAYS) -> Invitation:
+def renew_invitation(
+    engine: Engine, person: int, by: int | None = None, *, days: float = INVITATION_DAYS
+) -> Invitation:
     """Create a new invitation for an existing account, which also serves as a password reset. It replaces the old one.
 
     The person stays signed in until they accept it, unless they have no password: others may have the old link.
 
     Raises UserError if the account does not exist or has been withdrawn.
     """
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         row = connection.execute(select(persons).where(persons.c.id == person, ~persons.c.disabled)).first()
         if row is None:
             raise UserError("there is no such account, or it is withdrawn", where="people")
         if row.password is None:
             connection.execute(delete(sessions).where(sessions.c.person == person))
-        return Invitation(row.name, _invitation(connection, person, by, days), row.role)
+        return Invitation(row.name, _issue_invitation(connection, person, by, days), row.role)
 
 
-def invite_first(engine: Engine) -> str:
+def invite_first_admin(engine: Engine) -> str:
     """Return the invitation token of the first administrator. Never reuses another role's account named `admin`."""
     with engine.connect() as connection:
         names = set(connection.scalars(select(persons.c.name)))
@@ -142,38 +144,38 @@ def invite_first(engine: Engine) -> str:
             select(persons.c.id).where(persons.c.role == "admin", ~persons.c.disabled).order_by(persons.c.id)
         )
     if waiting is not None:
-        return invite_again(engine, waiting).token
+        return renew_invitation(engine, waiting).token
     name = "admin"
     suffixes = count(2)
     while name in names:
         name = f"admin {next(suffixes)}"
-    return invite(engine, name, "admin")
+    return invite_person(engine, name, "admin")
 
 
-def _is_taken(connection: Connection, name: str) -> bool:
+def _is_name_taken(connection: Connection, name: str) -> bool:
     return connection.scalar(select(persons.c.id).where(persons.c.name == name)) is not None
 
 
-def _invitation(connection: Connection, person: int, by: int | None, days: float) -> str:
+def _issue_invitation(connection: Connection, person: int, by: int | None, days: float) -> str:
     token = secrets.token_urlsafe(32)
-    values = {"invitation": hashed(token), "invited_until": time.time() + 86400 * days}
+    values = {"invitation": hash_token(token), "invited_until": time.time() + 86400 * days}
     invited = update(persons).where(persons.c.id == person).values(values).returning(persons.c.name, persons.c.role)
-    log(connection, by, "invited", dict(connection.execute(invited).one()._mapping))
+    log_event(connection, by, "invited", dict(connection.execute(invited).one()._mapping))
     return token
 
 
-def invitation(engine: Engine, token: str) -> Invitation | None:
+def find_invitation(engine: Engine, token: str) -> Invitation | None:
     """Return the invitation with this token, or None if there is none. Raises UserError if it has expired."""
     with engine.connect() as connection:
-        row = _account_invited(connection, token)
+        row = _find_invited_account(connection, token)
     if row is None:
         return None
     return Invitation(row.name, token, row.role)
 
 
-def _account_invited(connection: Connection, token: str) -> Any:
+def _find_invited_account(connection: Connection, token: str) -> Any:
     query = select(persons.c.id, persons.c.name, persons.c.role, persons.c.invited_until).where(
-        persons.c.invitation == hashed(token), ~persons.c.disabled
+        persons.c.invitation == hash_token(token), ~persons.c.disabled
     )
     row = connection.execute(query).first()
     if row is not None and row.invited_until is not None and row.invited_until < time.time():
@@ -181,60 +183,60 @@ def _account_invited(connection: Connection, token: str) -> Any:
     return row
 
 
-def accept(engine: Engine, token: str, name: str, password: str, language: str | None = None) -> str:
+def accept_invitation(engine: Engine, token: str, name: str, password: str, language: str | None = None) -> str:
     """Accept an invitation: set the name and password, end all existing sessions, and return a new session token."""
-    _check_length(password)
+    _check_password_length(password)
     password_hash = None
-    if invitation(engine, token) is not None:
+    if find_invitation(engine, token) is not None:
         password_hash = _hasher.hash(password)  # deliberately slow, so it runs outside the lock
-    with exclusive(engine) as connection:
-        row = _account_invited(connection, token)
+    with locked_transaction(engine) as connection:
+        row = _find_invited_account(connection, token)
         if row is None or password_hash is None:
             raise UserError("this invitation was used already", where="invitation", fix="Ask for a new one.")
         name = name.strip() or row.name
-        if name != row.name and _is_taken(connection, name):
+        if name != row.name and _is_name_taken(connection, name):
             raise UserError("somebody else has this name", where="name", fix="Choose another.")
         values = {"name": name, "password": password_hash, "invitation": None, "invited_until": None}
         if language:
             values["language"] = language
         connection.execute(update(persons).where(persons.c.id == row.id).values(values))
         connection.execute(delete(sessions).where(sessions.c.person == row.id))
-        log(connection, row.id, "joined", {})
+        log_event(connection, row.id, "joined", {})
         return open_session(connection, row.id)
 
 
-def enter(engine: Engine, token: str, language: str) -> str:
+def sign_in_without_password(engine: Engine, token: str, language: str) -> str:
     """Sign in with an invitation link and no password, for annotating only. Return a new session token.
 
     The invitation stays valid until it expires, because it is the person's only credential.
 
     Raises UserError for roles that may do more than annotate.
     """
-    with exclusive(engine) as connection:
-        row = _account_invited(connection, token)
-        if row is None or row.role not in JUDGES:
+    with locked_transaction(engine) as connection:
+        row = _find_invited_account(connection, token)
+        if row is None or row.role not in ANNOTATOR_ROLES:
             raise UserError(
                 "this link does not open here", where="invitation", fix="Ask whoever sent it to you for a new one."
             )
-        if row.id not in set(connection.scalars(_entered())):
+        if row.id not in set(connection.scalars(_select_passwordless_people())):
             connection.execute(update(persons).where(persons.c.id == row.id).values(language=language))
-            log(connection, row.id, ENTERED, {})
+            log_event(connection, row.id, PASSWORDLESS_EVENT, {})
         return open_session(connection, row.id)
 
 
-def _entered() -> Select[int]:
+def _select_passwordless_people() -> Select[int]:
     """Build the query for people who have ever signed in by link alone."""
-    return select(events.c.person).where(events.c.what == ENTERED)
+    return select(events.c.person).where(events.c.what == PASSWORDLESS_EVENT)
 
 
-def _check_length(password: str) -> None:
-    if len(password) < SHORTEST_PASSWORD:
-        raise UserError(t("a password has at least {least} characters", SHORTEST_PASSWORD), where="password")
+def _check_password_length(password: str) -> None:
+    if len(password) < MIN_PASSWORD_LENGTH:
+        raise UserError(t("a password has at least {least} characters", MIN_PASSWORD_LENGTH), where="password")
 
 
 def has_password(engine: Engine, person: int) -> bool:
     """Return whether a person signs in with a password. People who came through a join link do not."""
-    return _password_of(engine, person) is not None
+    return _get_password_hash(engine, person) is not None
 
 
 def change_password(
@@ -244,10 +246,10 @@ def change_password(
 
     Raises UserError if the old password is wrong.
     """
-    _check_length(new)
-    old_hash = _password_of(engine, person)
+    _check_password_length(new)
+    old_hash = _get_password_hash(engine, person)
     try:
-        _hasher.verify(old_hash or _nobody(), old)
+        _hasher.verify(old_hash or _dummy_password_hash(), old)
     except VerificationError:
         raise UserError(
             "this is not your present password",
@@ -256,22 +258,24 @@ def change_password(
         ) from None
     new_hash = _hasher.hash(new)
     for project in (engine, *others):
-        with exclusive(project) as connection:
+        with locked_transaction(project) as connection:
             statement = update(persons).where(persons.c.password == old_hash).values(password=new_hash)
             for account in connection.scalars(statement.returning(persons.c.id)).all():
                 connection.execute(
-                    delete(sessions).where(sessions.c.person == account, sessions.c.token.not_in(_hashes(session)))
+                    delete(sessions).where(
+                        sessions.c.person == account, sessions.c.token.not_in(_hash_cookie_tokens(session))
+                    )
                 )
-                log(connection, account, "changed the password", {})
+                log_event(connection, account, "changed the password", {})
 
 
-def _password_of(engine: Engine, person: int) -> str | None:
+def _get_password_hash(engine: Engine, person: int) -> str | None:
     """Return a person's password hash. It is salted, so only accounts copied by `open_linked_session` share one."""
     with engine.connect() as connection:
         return connection.scalar(select(persons.c.password).where(persons.c.id == person))
 
 
-def open_as(engine: Engine, other: Engine, person: int, *, begin: bool = False) -> str | None:
+def open_linked_session(engine: Engine, other: Engine, person: int, *, begin: bool = False) -> str | None:
     """Open a session for the holder of an account in the project `other`. Return None if they have no account here.
 
     With `begin`, the account is copied as this project's administrator if there is none yet.
@@ -282,13 +286,13 @@ def open_as(engine: Engine, other: Engine, person: int, *, begin: bool = False) 
         ).one()
     if row.password is None:
         return None
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         account = connection.scalar(select(persons.c.id).where(persons.c.password == row.password, ~persons.c.disabled))
-        has_admin = connection.scalar(select(persons.c.id).where(ADMINISTERS)) is not None
-        can_become_admin = not has_admin and not _is_taken(connection, row.name)
+        has_admin = connection.scalar(select(persons.c.id).where(IS_ACTIVE_ADMIN)) is not None
+        can_become_admin = not has_admin and not _is_name_taken(connection, row.name)
         if account is None and begin and can_become_admin:
             account = create_account(connection, role="admin", **row._mapping)
-            log(connection, account, "joined", {})
+            log_event(connection, account, "joined", {})
         if account is None:
             return None
         return open_session(connection, account)
@@ -309,100 +313,110 @@ def sign_in(engine: Engine, name: str, password: str) -> str | None:
         account = rows[0]
     password_hash = None if account is None else account.password
     try:
-        _hasher.verify(password_hash or _nobody(), password)
+        _hasher.verify(password_hash or _dummy_password_hash(), password)
     except VerificationError:
         account = None
     with engine.begin() as connection:
         if account is None or not account.password:
-            log(connection, None, "sign-in refused", {"name": name[:80]})
+            log_event(connection, None, "sign-in refused", {"name": name[:80]})
             return None
-        log(connection, account.id, "signed in", {})
+        log_event(connection, account.id, "signed in", {})
         return open_session(connection, account.id)
 
 
-def _hashes(cookie: str) -> list[str]:
+def _hash_cookie_tokens(cookie: str) -> list[str]:
     """Hash the tokens in a session cookie.
 
     A browser shares one cookie between all projects on a host, whatever the port, so it holds dot-separated tokens.
     """
-    return [hashed(token) for token in cookie.split(".")[:MOST_SESSIONS]]
+    return [hash_token(token) for token in cookie.split(".")[:MAX_SESSIONS]]
 
 
-def with_session(engine: Engine, before: str, new: str = "") -> str:
+def update_session_cookie(engine: Engine, before: str, new: str = "") -> str:
     """Return the cookie `before` with this project's token replaced by `new`, or removed if `new` is empty."""
     with engine.connect() as connection:
-        replaced = set(connection.scalars(select(sessions.c.token).where(sessions.c.token.in_(_hashes(before)))))
-    kept = [token for token in before.split(".") if len(token) == LENGTH and hashed(token) not in replaced]
+        replaced = set(
+            connection.scalars(select(sessions.c.token).where(sessions.c.token.in_(_hash_cookie_tokens(before))))
+        )
+    kept = [
+        token for token in before.split(".") if len(token) == SESSION_TOKEN_LENGTH and hash_token(token) not in replaced
+    ]
     if new:
         kept.insert(0, new)
-    return ".".join(kept[:MOST_SESSIONS])
+    return ".".join(kept[:MAX_SESSIONS])
 
 
-def signed_in(engine: Engine, token: str, now: float | None = None) -> Person | None:
+def authenticate_session(engine: Engine, token: str, now: float | None = None) -> Person | None:
     """Return the user of a session, or None if it has expired or the account is disabled."""
     if now is None:
         now = time.time()
     with engine.connect() as connection:
         query = select(persons, sessions.c.seen).join(sessions, sessions.c.person == persons.c.id)
-        alive = (sessions.c.seen > now - IDLE, sessions.c.created > now - LONGEST, ~persons.c.disabled)
-        row = connection.execute(query.where(sessions.c.token.in_(_hashes(token)), *alive)).first()
+        alive = (
+            sessions.c.seen > now - SESSION_IDLE_SECONDS,
+            sessions.c.created > now - SESSION_MAX_SECONDS,
+            ~persons.c.disabled,
+        )
+        row = connection.execute(query.where(sessions.c.token.in_(_hash_cookie_tokens(token)), *alive)).first()
     if row is None:
         return None
     if row.seen < now - 3600:  # write once per hour, not once per request
         with engine.begin() as connection:
-            connection.execute(update(sessions).where(sessions.c.token.in_(_hashes(token))).values(seen=now))
+            connection.execute(
+                update(sessions).where(sessions.c.token.in_(_hash_cookie_tokens(token))).values(seen=now)
+            )
     return Person(row.id, row.name, row.role, row.language)
 
 
 def sign_out(engine: Engine, token: str) -> None:
     """End a session."""
     with engine.begin() as connection:
-        connection.execute(delete(sessions).where(sessions.c.token.in_(_hashes(token))))
+        connection.execute(delete(sessions).where(sessions.c.token.in_(_hash_cookie_tokens(token))))
 
 
-def judgements_by(engine: Engine, *people: int) -> set[int]:
+def get_annotation_ids_by(engine: Engine, *people: int) -> set[int]:
     """Return the ids of all annotations that these people have ever made."""
     with engine.connect() as connection:
         query = select(judgements.c.id).join(assignments, assignments.c.id == judgements.c.assignment)
         return set(connection.scalars(query.where(assignments.c.person.in_(people))))
 
 
-def set_disabled(engine: Engine, person: int, disabled: bool, by: int | None) -> None:
+def set_account_disabled(engine: Engine, person: int, disabled: bool, by: int | None) -> None:
     """Withdraw an annotator, so that their annotations no longer count, or reinstate them. This ends their sessions.
 
     Raises UserError for the only administrator.
     """
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         if disabled and _is_only_admin(connection, person):
             raise UserError(
                 "the only administrator cannot be withdrawn", where="people", fix="Invite another administrator first."
             )
         connection.execute(update(persons).where(persons.c.id == person).values(disabled=disabled))
         connection.execute(delete(sessions).where(sessions.c.person == person))
-        set_counted(connection, person, not disabled)
-        log(connection, by, "withdrew" if disabled else "took back", {"person": person})
+        set_annotator_counted(connection, person, not disabled)
+        log_event(connection, by, "withdrew" if disabled else "took back", {"person": person})
 
 
 def _is_only_admin(connection: Connection, person: int) -> bool:
-    return list(connection.scalars(select(persons.c.id).where(ADMINISTERS))) == [person]
+    return list(connection.scalars(select(persons.c.id).where(IS_ACTIVE_ADMIN))) == [person]
 
 
 def set_role(engine: Engine, person: int, role: Role, by: int | None) -> None:
     """Change a person's role. Raises UserError if that would demote the only administrator."""
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         if role != "admin" and _is_only_admin(connection, person):
             raise UserError(
                 "the only administrator keeps this role", where="people", fix="Invite another administrator first."
             )
         changed = update(persons).where(persons.c.id == person, persons.c.role != role).values(role=role)
         if connection.execute(changed).rowcount:
-            if role not in JUDGES and person in set(connection.scalars(_entered())):
+            if role not in ANNOTATOR_ROLES and person in set(connection.scalars(_select_passwordless_people())):
                 # Others on the network may have seen the link, so it must not grant the new rights.
                 connection.execute(
                     update(persons).where(persons.c.id == person).values(invitation=None, invited_until=None)
                 )
                 connection.execute(delete(sessions).where(sessions.c.person == person))
-            log(connection, by, "changed a role", {"person": person, "role": role})
+            log_event(connection, by, "changed a role", {"person": person, "role": role})
 
 
 def set_language(engine: Engine, person: int, language: str) -> None:
@@ -415,18 +429,22 @@ def open_session(connection: Connection, person: int) -> str:
     """Create a session for a person and return its token."""
     token = secrets.token_urlsafe(32)
     now = time.time()
-    connection.execute(delete(sessions).where((sessions.c.created < now - LONGEST) | (sessions.c.seen < now - IDLE)))
-    connection.execute(insert(sessions).values(token=hashed(token), person=person, created=now, seen=now))
+    connection.execute(
+        delete(sessions).where(
+            (sessions.c.created < now - SESSION_MAX_SECONDS) | (sessions.c.seen < now - SESSION_IDLE_SECONDS)
+        )
+    )
+    connection.execute(insert(sessions).values(token=hash_token(token), person=person, created=now, seen=now))
     return token
 
 
-def hashed(token: str) -> str:
+def hash_token(token: str) -> str:
     """Return the hash under which a link, session or API token is stored."""
     return hashlib.sha256(token.encode()).hexdigest()
 
 
 @dataclass(frozen=True, slots=True)
-class Token:
+class ApiToken:
     """An API token as the administrator sees it: purpose, owner, and times of creation, last use and revocation."""
 
     id: int
@@ -437,24 +455,26 @@ class Token:
     revoked: float | None
 
 
-def create_token(engine: Engine, name: str, person: int) -> str:
+def create_api_token(engine: Engine, name: str, person: int) -> str:
     """Create an API token and return it. Only its hash is stored."""
     name = name.strip()
-    if not 0 < len(name) <= LONGEST_NAME:
+    if not 0 < len(name) <= MAX_NAME_LENGTH:
         raise UserError("a name has 1 to 80 characters", where="name")
     token = f"preftune_{secrets.token_urlsafe(32)}"
-    with exclusive(engine) as connection:
-        connection.execute(insert(tokens).values(person=person, name=name, token=hashed(token), created=time.time()))
-        log(connection, person, "made a token", {"token": name})
+    with locked_transaction(engine) as connection:
+        connection.execute(
+            insert(tokens).values(person=person, name=name, token=hash_token(token), created=time.time())
+        )
+        log_event(connection, person, "made a token", {"token": name})
     return token
 
 
-def user_of_token(engine: Engine, token: str) -> Person | None:
+def authenticate_api_token(engine: Engine, token: str) -> Person | None:
     """Return the owner of an API token, or None if it was revoked or they are no longer an administrator."""
     now = time.time()
     query = select(persons, tokens.c.id.label("token"), tokens.c.used).join(tokens, tokens.c.person == persons.c.id)
     valid = (
-        tokens.c.token == hashed(token),
+        tokens.c.token == hash_token(token),
         tokens.c.revoked.is_(None),
         persons.c.role == "admin",
         ~persons.c.disabled,
@@ -463,22 +483,22 @@ def user_of_token(engine: Engine, token: str) -> Person | None:
         row = connection.execute(query.where(*valid)).first()
     if row is None:
         return None
-    if row.used is None or row.used < now - MINUTE:
+    if row.used is None or row.used < now - TOKEN_USE_INTERVAL:
         with engine.begin() as connection:
             connection.execute(update(tokens).where(tokens.c.id == row.token).values(used=now))
     return Person(row.id, row.name, row.role, row.language)
 
 
-def revoke_token(engine: Engine, token: int, by: int | None) -> None:
+def revoke_api_token(engine: Engine, token: int, by: int | None) -> None:
     """Revoke the API token with this id."""
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         ended = update(tokens).where(tokens.c.id == token, tokens.c.revoked.is_(None)).values(revoked=time.time())
         name = connection.scalar(ended.returning(tokens.c.name))
         if name is not None:
-            log(connection, by, "revoked a token", {"token": name})
+            log_event(connection, by, "revoked a token", {"token": name})
 
 
-def all_tokens(engine: Engine) -> list[Token]:
+def list_api_tokens(engine: Engine) -> list[ApiToken]:
     """Return all API tokens, newest first."""
     query = (
         select(tokens, persons.c.name.label("maker"))
@@ -487,14 +507,15 @@ def all_tokens(engine: Engine) -> list[Token]:
     )
     with engine.connect() as connection:
         return [
-            Token(row.id, row.name, row.maker, row.created, row.used, row.revoked) for row in connection.execute(query)
+            ApiToken(row.id, row.name, row.maker, row.created, row.used, row.revoked)
+            for row in connection.execute(query)
         ]
 
 
-def first_admin(engine: Engine) -> int | None:
+def find_first_admin(engine: Engine) -> int | None:
     """Return the id of the first administrator, who owns the tokens created on the command line, or None."""
     with engine.connect() as connection:
-        return connection.scalar(select(persons.c.id).where(ADMINISTERS).order_by(persons.c.id).limit(1))
+        return connection.scalar(select(persons.c.id).where(IS_ACTIVE_ADMIN).order_by(persons.c.id).limit(1))
 
 
 @dataclass(frozen=True, slots=True)
@@ -518,10 +539,10 @@ class Member:
     """Whether they sign in with their invitation link alone, without a password."""
 
 
-def team(engine: Engine) -> tuple[int, int]:
+def count_annotators(engine: Engine) -> tuple[int, int]:
     """Count the annotators and adjudicators: those who have joined, and those with a pending invitation."""
-    is_annotator = (~persons.c.disabled, persons.c.role.in_(JUDGES))
-    has_joined = persons.c.password.is_not(None) | persons.c.id.in_(_entered())
+    is_annotator = (~persons.c.disabled, persons.c.role.in_(ANNOTATOR_ROLES))
+    has_joined = persons.c.password.is_not(None) | persons.c.id.in_(_select_passwordless_people())
     joined = func.count().filter(has_joined)
     pending = func.count().filter(~has_joined, persons.c.invitation.is_not(None))
     with engine.connect() as connection:
@@ -533,9 +554,9 @@ def _count_assignments(*states: str) -> ColumnElement[int]:
     return func.count(assignments.c.id).filter(assignments.c.state.in_(states))
 
 
-def members(engine: Engine) -> list[Member]:
+def list_members(engine: Engine) -> list[Member]:
     """Return all accounts with their annotation statistics."""
-    done = _count_assignments(*JUDGED, "withdrawn").label("done")
+    done = _count_assignments(*ANNOTATED_STATES, "withdrawn").label("done")
     skipped = _count_assignments("skipped").label("skipped")
     query = (
         select(persons, done, skipped)
@@ -545,8 +566,8 @@ def members(engine: Engine) -> list[Member]:
     )
     with engine.connect() as connection:
         seconds = defaultdict(list)
-        entered = set(connection.scalars(_entered()))
-        timed = select(assignments.c.person, judgements.c.seconds).select_from(SAID)
+        entered = set(connection.scalars(_select_passwordless_people()))
+        timed = select(assignments.c.person, judgements.c.seconds).select_from(ANNOTATION_JOIN)
         for person, duration in connection.execute(timed.where(IS_NEWEST, judgements.c.seconds.is_not(None))):
             seconds[person].append(duration)
         return [

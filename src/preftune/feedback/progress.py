@@ -11,16 +11,16 @@ from datetime import date, datetime, timedelta
 
 from sqlalchemy import BigInteger, Engine, and_, case, cast, func, select
 
-from preftune.feedback.database import snapshot
-from preftune.feedback.judgements import IMPORTED, IS_NEWEST, IS_VOTE, PRESENT, SAID, VERDICT
+from preftune.feedback.database import snapshot_database
+from preftune.feedback.judgements import ANNOTATION_JOIN, IMPORTED_PREFIXES, IS_NEWEST, IS_NOT_DELETED, IS_VOTE, VERDICT
 from preftune.feedback.schema import assignments, items, judgements, persons, tasks
 
-DAY = 86400
-QUARTER = 900
+SECONDS_PER_DAY = 86400
+BUCKET_SECONDS = 900
 """Timestamps are bucketed by quarter hour, because every time zone offset is a multiple of that."""
-DAYS = 14
+HISTORY_DAYS = 14
 """Number of days that are displayed and used to estimate completion."""
-NEWEST = 2000
+DURATION_SAMPLE_SIZE = 2000
 """Number of recent annotations whose durations are averaged."""
 
 
@@ -41,7 +41,7 @@ class TaskProgress:
         return self.items * self.overlap
 
 
-def task_progress(engine: Engine) -> list[TaskProgress]:
+def get_task_progress(engine: Engine) -> list[TaskProgress]:
     """Return the progress of every task, in order of creation."""
     capped = case((items.c.done > tasks.c.overlap, tasks.c.overlap), else_=items.c.done)
     count = func.count(items.c.id)
@@ -72,7 +72,7 @@ class PersonPace:
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class CompletionEstimate:
     """An 80% prediction interval for the number of days until the work is complete."""
 
     soonest: float
@@ -81,7 +81,7 @@ class End:
 
 
 @dataclass(frozen=True)
-class Pace:
+class AnnotationPace:
     """Annotations made in the app, by day and by person. Imported ones are excluded: they say nothing about pace."""
 
     days: Sequence[tuple[date, int]]
@@ -92,28 +92,28 @@ class Pace:
     """The mean duration of recent annotations, by task."""
 
 
-def pace(engine: Engine, now: float | None = None) -> Pace:
+def compute_pace(engine: Engine, now: float | None = None) -> AnnotationPace:
     """Compute annotation throughput by day and by person."""
     if now is None:
         now = time.time()
     # `expires` is when the item was first annotated, so an edit does not count as more work.
-    quarter = cast(assignments.c.expires, BigInteger) // QUARTER
-    made_here = [~judgements.c.key.startswith(prefix) for prefix in IMPORTED]
+    quarter = cast(assignments.c.expires, BigInteger) // BUCKET_SECONDS
+    made_here = [~judgements.c.key.startswith(prefix) for prefix in IMPORTED_PREFIXES]
     query = (
         select(persons.c.name, quarter, func.count(), func.count().filter(IS_VOTE))
-        .select_from(SAID)
-        .where(IS_NEWEST, PRESENT, assignments.c.state != VERDICT, ~persons.c.disabled, *made_here)
+        .select_from(ANNOTATION_JOIN)
+        .where(IS_NEWEST, IS_NOT_DELETED, assignments.c.state != VERDICT, ~persons.c.disabled, *made_here)
         .group_by(persons.c.name, quarter)
     )
     newest = (
         select(items.c.task, judgements.c.seconds)
-        .select_from(SAID)
-        .where(IS_NEWEST, PRESENT, judgements.c.seconds > 0, *made_here)
+        .select_from(ANNOTATION_JOIN)
+        .where(IS_NEWEST, IS_NOT_DELETED, judgements.c.seconds > 0, *made_here)
     )
-    with snapshot(engine).connect() as connection:
+    with snapshot_database(engine).connect() as connection:
         rows = connection.execute(query).all()
         durations = defaultdict[int, list[float]](list)
-        for task, seconds in connection.execute(newest.order_by(judgements.c.id.desc()).limit(NEWEST)):
+        for task, seconds in connection.execute(newest.order_by(judgements.c.id.desc()).limit(DURATION_SAMPLE_SIZE)):
             durations[task].append(seconds)
     by_day = Counter[date]()
     by_person = Counter[str]()
@@ -121,8 +121,8 @@ def pace(engine: Engine, now: float | None = None) -> Pace:
     votes_by_days_ago = Counter[int]()
     last_active: dict[str, int] = {}
     for name, bucket, count, vote_count in rows:
-        timestamp = bucket * QUARTER
-        days_ago = int(max(now - timestamp, 0) // DAY)
+        timestamp = bucket * BUCKET_SECONDS
+        days_ago = int(max(now - timestamp, 0) // SECONDS_PER_DAY)
         by_day[datetime.fromtimestamp(timestamp).date()] += count
         by_person[name] += count
         if days_ago < 7:
@@ -130,20 +130,20 @@ def pace(engine: Engine, now: float | None = None) -> Pace:
         votes_by_days_ago[days_ago] += vote_count
         last_active[name] = max(last_active.get(name, 0), timestamp)
     today = datetime.fromtimestamp(now).date()
-    dates = [today - timedelta(days=days_ago) for days_ago in reversed(range(DAYS))]
-    complete_days = min(max(votes_by_days_ago, default=0), DAYS)  # the oldest period is incomplete
-    return Pace(
+    dates = [today - timedelta(days=days_ago) for days_ago in reversed(range(HISTORY_DAYS))]
+    complete_days = min(max(votes_by_days_ago, default=0), HISTORY_DAYS)  # the oldest period is incomplete
+    return AnnotationPace(
         [(day, by_day[day]) for day in dates],
         [
             PersonPace(name, count, last_week[name], datetime.fromtimestamp(last_active[name]))
             for name, count in by_person.most_common()
         ],
         [votes_by_days_ago[days_ago] for days_ago in range(complete_days)],
-        {task: _mean_time(seconds) for task, seconds in durations.items()},
+        {task: _mean_duration(seconds) for task, seconds in durations.items()},
     )
 
 
-def _mean_time(seconds: Sequence[float]) -> float:
+def _mean_duration(seconds: Sequence[float]) -> float:
     """Return the mean duration, capping each one at ten times the median to limit the effect of breaks.
 
     The median itself would ignore the items that really do take long.
@@ -152,13 +152,13 @@ def _mean_time(seconds: Sequence[float]) -> float:
     return statistics.fmean(min(duration, cap) for duration in seconds)
 
 
-def seconds_left(found: Pace, left: Mapping[int, int]) -> float:
+def estimate_seconds_left(found: AnnotationPace, left: Mapping[int, int]) -> float:
     """Estimate the working time for `left` more annotations per task. Return 0 if no durations are known."""
     default = statistics.fmean(found.seconds.values()) if found.seconds else 0.0
     return sum(count * found.seconds.get(task, default) for task, count in left.items())
 
 
-def expected_end(recent: Sequence[int], left: int) -> End | None:
+def estimate_completion(recent: Sequence[int], left: int) -> CompletionEstimate | None:
     """Estimate the days until `left` more annotations are done, from recent daily counts.
 
     Return None if fewer than three days are known or all counts are zero.
@@ -177,4 +177,4 @@ def expected_end(recent: Sequence[int], left: int) -> End | None:
     a = mean**2 - noise / count
     b = 2 * mean * left + noise
     root = (b**2 - 4 * a * left**2) ** 0.5
-    return End(2 * left**2 / (b + root), (b + root) / (2 * a) if a > 0 else None)
+    return CompletionEstimate(2 * left**2 / (b + root), (b + root) / (2 * a) if a > 0 else None)

@@ -18,27 +18,44 @@ from pydantic import TypeAdapter, ValidationError
 from sqlalchemy import Engine, func, select
 
 from preftune import __version__
-from preftune.data.annotators import alpha_of, alpha_of_moments, item_coincidences, item_moments, raw_agreement
+from preftune.data.annotators import (
+    alpha_from_coincidences,
+    alpha_from_moments,
+    compute_item_coincidences,
+    compute_item_moments,
+    compute_raw_agreement,
+)
 from preftune.evaluation.ratings import Floats
-from preftune.feedback.database import set_setting, setting, snapshot
-from preftune.feedback.export import reliabilities, with_majority
-from preftune.feedback.judgements import COUNTS, SAID, Judgement, counted
-from preftune.feedback.kinds import measures
-from preftune.feedback.models import NAMED, Mean, Ranking, battles, groups, means, questions, ranking
-from preftune.feedback.person_tasks import fails, quiz_sizes, standings
-from preftune.feedback.queue import APART, disputed
+from preftune.feedback.database import get_setting, set_setting, snapshot_database
+from preftune.feedback.export import compute_majority_agreement, compute_reliability_weights
+from preftune.feedback.judgements import ANNOTATION_JOIN, IS_COUNTED, Annotation, load_valid_annotations
+from preftune.feedback.kinds import iter_comparable_values
+from preftune.feedback.models import (
+    MODELS_NAMED_EVENT,
+    ModelMean,
+    ModelRanking,
+    compute_model_means,
+    extract_model_comparisons,
+    map_items_to_prompts,
+    rank_models,
+    split_connected_components,
+)
+from preftune.feedback.person_tasks import count_gold_items, fails_screening, load_gold_agreements
+from preftune.feedback.queue import DISAGREEMENT_THRESHOLDS, find_disputed_items
 from preftune.feedback.schema import events, items, judgements, persons, tasks
 
-ROUNDS = 1000
+BOOTSTRAP_ROUNDS = 1000
 """Number of bootstrap resamples for the confidence interval of alpha."""
-UNNAMED = "Responses without a model's name are left out where models are compared. Name them on the page Results."
-SHARED = 5
+UNNAMED_MODELS_NOTE = (
+    "Responses without a model's name are left out where models are compared. Name them on the page Results."
+)
+MIN_SHARED_ITEMS = 5
 """Number of items that two annotators must have in common for their contradiction rate to be reported."""
-MOST = 2 / 3
+DOMINANT_SHARE = 2 / 3
 """If one annotator made more than this share of the annotations, little can be said about the others."""
-Said = Mapping[tuple[str, str], Mapping[tuple[int, Hashable], Mapping[str, float]]]
+LabelTable = Mapping[tuple[str, str], Mapping[tuple[int, Hashable], Mapping[str, float]]]
 """Numeric labels, keyed by (measure, attribute), then by (item, part of the item), then by annotator."""
-NAME = "results"
+RESULTS_SETTING = "results"
 """Name of the setting in which the computed results are cached."""
 
 
@@ -66,7 +83,7 @@ class AnnotatorAgreement:
 
 
 @dataclass(frozen=True, slots=True)
-class Annotator:
+class AnnotatorStats:
     """One annotator's statistics and quality flags."""
 
     name: str
@@ -82,7 +99,7 @@ class Annotator:
 
 
 @dataclass(frozen=True, slots=True)
-class Disputes:
+class DisputeCounts:
     """Items on which annotators disagree: how many have been adjudicated, and how many are waiting."""
 
     decided: int
@@ -111,21 +128,21 @@ class Contradictions:
 
 
 @dataclass(frozen=True, kw_only=True)
-class ProjectReport(Ranking):
+class ProjectReport(ModelRanking):
     """All statistics computed from a project's annotations."""
 
     judgements: int
     unused: Mapping[str, int]
     agreements: Sequence[AnnotatorAgreement]
-    annotators: Sequence[Annotator]
-    disputes: Disputes | None = None
+    annotators: Sequence[AnnotatorStats]
+    disputes: DisputeCounts | None = None
     win_rates: Sequence[Any] = ()
     """Always empty. Older releases stored one task's corrected win rates here, and programs may read the field."""
     notes: Sequence[str] = field(default_factory=tuple)
-    means: Sequence[Mean] = ()
+    means: Sequence[ModelMean] = ()
     contradictions: Sequence[Contradictions] = ()
     """For pairs of annotators, highest contradiction rate first."""
-    groups: Sequence[Ranking] = ()
+    groups: Sequence[ModelRanking] = ()
     """If the comparison graph is disconnected, a ranking of each group of models."""
 
     def called(self, name: Callable[[str], str]) -> Self:
@@ -133,7 +150,7 @@ class ProjectReport(Ranking):
         return replace(super().called(name), groups=[group.called(name) for group in self.groups])
 
     @property
-    def rankings(self) -> Sequence[Ranking]:
+    def rankings(self) -> Sequence[ModelRanking]:
         """One ranking for each group of models that were compared with each other."""
         if self.groups:
             return self.groups
@@ -146,43 +163,43 @@ class ProjectReport(Ranking):
         In that case little is known about how much other annotators differ.
         """
         top = max(self.annotators, key=lambda annotator: annotator.judgements, default=None)
-        if top is None or not MOST * self.judgements < top.judgements < self.judgements:
+        if top is None or not DOMINANT_SHARE * self.judgements < top.judgements < self.judgements:
             return None
         return top.name, top.judgements / self.judgements
 
     def to_json(self) -> dict[str, Any]:
         """Convert to plain data. Undefined metrics become null."""
-        from preftune.statistics import as_json  # slow to import
+        from preftune.statistics import replace_non_finite  # slow to import
 
-        data: dict[str, Any] = as_json(asdict(self))
+        data: dict[str, Any] = replace_non_finite(asdict(self))
         return data
 
 
-def report(engine: Engine, task: str | None = None) -> ProjectReport:
+def build_project_report(engine: Engine, task: str | None = None) -> ProjectReport:
     """Build the report of a project, or of one of its tasks."""
-    valid, unused = counted(engine, task)
+    valid, unused = load_valid_annotations(engine, task)
     item_ids = {annotation.item_id for annotation in valid}
     gold_agreements = defaultdict[str, list[float]](list)
     failing = set[str]()
     is_selected = tasks.c.name == task if task else tasks.c.removed.is_(None)
     with engine.connect() as connection:
-        waiting = tuple(item for item in disputed(connection) if item in item_ids)
+        waiting = tuple(item for item in find_disputed_items(connection) if item in item_ids)
         task_rows = connection.execute(select(tasks).where(is_selected)).all()
         task_ids = {row.id for row in task_rows}
         names = dict(connection.execute(select(persons.c.id, persons.c.name)).all())
-        sizes = quiz_sizes(connection)
-        for (person, task_id), shares in standings(connection).items():
+        sizes = count_gold_items(connection)
+        for (person, task_id), shares in load_gold_agreements(connection).items():
             if task_id in task_ids:
                 gold_agreements[names[person]] += shares
-                if fails(shares, sizes[task_id]):
+                if fails_screening(shares, sizes[task_id]):
                     failing.add(names[person])
     scales = {row.name: row.options.get("scale", 5) for row in task_rows if row.options.get("attributes")}
-    votes = _by_scale([annotation for annotation in valid if not annotation.is_verdict], scales)
-    disputes = Disputes(len(valid) - len(votes), len(waiting), waiting)
-    return replace(report_of(votes, unused, gold_agreements, failing), disputes=disputes)
+    votes = _separate_scales([annotation for annotation in valid if not annotation.is_verdict], scales)
+    disputes = DisputeCounts(len(valid) - len(votes), len(waiting), waiting)
+    return replace(build_report_from_votes(votes, unused, gold_agreements, failing), disputes=disputes)
 
 
-def _by_scale(votes: Sequence[Judgement], scales: Mapping[str, int]) -> Sequence[Judgement]:
+def _separate_scales(votes: Sequence[Annotation], scales: Mapping[str, int]) -> Sequence[Annotation]:
     """Append the scale to the attribute names if tasks use different scales: 4 of 5 and 4 of 10 cannot be averaged."""
     if len(set(scales.values())) < 2:
         return votes
@@ -198,8 +215,8 @@ def _by_scale(votes: Sequence[Judgement], scales: Mapping[str, int]) -> Sequence
     return renamed
 
 
-def report_of(
-    votes: Sequence[Judgement],
+def build_report_from_votes(
+    votes: Sequence[Annotation],
     unused: Counter[str],
     checked: Mapping[str, Sequence[float]] | None = None,
     differ: Set[str] = frozenset(),
@@ -208,34 +225,37 @@ def report_of(
 
     `checked` has each annotator's agreement with the researcher on gold items, and `differ` the annotators who fail.
     """
-    comparisons = battles(votes)
+    comparisons = extract_model_comparisons(votes)
     compared_models = [set(vote.models) - {None} for vote in votes if vote.kind in ("pair", "rank")]
     votes_per_model = Counter[str | None]()
     for names in compared_models:
         if len(names) > 1:
             votes_per_model.update(names)
-    components = groups(comparisons)
-    labels = _said(votes)
-    prompt_keys = questions(votes)
+    components = split_connected_components(comparisons)
+    labels = _collect_overlapping_labels(votes)
+    prompt_keys = map_items_to_prompts(votes)
     notes = []
     if any(None in vote.models for vote in votes):
-        notes.append(UNNAMED)
+        notes.append(UNNAMED_MODELS_NOTE)
     result = ProjectReport(
-        **vars(_counted(ranking(comparisons), votes_per_model)),
+        **vars(_with_annotation_counts(rank_models(comparisons), votes_per_model)),
         judgements=len(votes),
         unused=dict(unused),
         notes=tuple(notes),
-        means=means(votes),
-        agreements=[_agreement(*key, shared, prompt_keys) for key, shared in labels.items()],
-        contradictions=_contradictions(labels),
-        annotators=_annotators(votes, checked or {}, differ),
+        means=compute_model_means(votes),
+        agreements=[_compute_agreement(*key, shared, prompt_keys) for key, shared in labels.items()],
+        contradictions=_count_contradictions(labels),
+        annotators=_compute_annotator_stats(votes, checked or {}, differ),
     )
     if len(components) > 1:
-        return replace(result, groups=[_counted(ranking(component), votes_per_model) for component in components])
+        return replace(
+            result,
+            groups=[_with_annotation_counts(rank_models(component), votes_per_model) for component in components],
+        )
     return result
 
 
-def _counted(model_ranking: Ranking, votes_per_model: Mapping[str | None, int]) -> Ranking:
+def _with_annotation_counts(model_ranking: ModelRanking, votes_per_model: Mapping[str | None, int]) -> ModelRanking:
     """Set each model's number of annotations. A ranking is one annotation, however many pairs it implies."""
     if model_ranking.ladder is None:
         return model_ranking
@@ -243,11 +263,11 @@ def _counted(model_ranking: Ranking, votes_per_model: Mapping[str | None, int]) 
     return replace(model_ranking, ladder=replace(model_ranking.ladder, ratings=ratings))
 
 
-def _said(votes: Sequence[Judgement]) -> Said:
+def _collect_overlapping_labels(votes: Sequence[Annotation]) -> LabelTable:
     """Collect the labels of the item parts that two or more annotators labeled."""
     labels: dict[tuple[str, str], dict[tuple[int, Hashable], dict[str, float]]] = defaultdict(lambda: defaultdict(dict))
     for vote in votes:
-        for measure, attribute, part, value in measures(vote.kind, vote.value):
+        for measure, attribute, part, value in iter_comparable_values(vote.kind, vote.value):
             labels[measure, attribute][vote.item_id, part][vote.annotator] = value
     overlapping = {}
     for key, by_part in labels.items():
@@ -257,26 +277,26 @@ def _said(votes: Sequence[Judgement]) -> Said:
     return overlapping
 
 
-def _contradictions(labels: Said) -> list[Contradictions]:
+def _count_contradictions(labels: LabelTable) -> list[Contradictions]:
     common: dict[tuple[str, str], set[int]] = defaultdict(set)
     contradicted: dict[tuple[str, str], set[int]] = defaultdict(set)
     for (measure, _), by_part in labels.items():
-        if measure not in APART:
+        if measure not in DISAGREEMENT_THRESHOLDS:
             continue
         for (item, _), by_annotator in by_part.items():
             for first, second in combinations(sorted(by_annotator), 2):
                 common[first, second].add(item)
-                if abs(by_annotator[first] - by_annotator[second]) >= APART[measure]:
+                if abs(by_annotator[first] - by_annotator[second]) >= DISAGREEMENT_THRESHOLDS[measure]:
                     contradicted[first, second].add(item)
     rows = [
         Contradictions(*pair, len(shared), len(contradicted[pair]))
         for pair, shared in common.items()
-        if len(shared) >= SHARED
+        if len(shared) >= MIN_SHARED_ITEMS
     ]
     return sorted(rows, key=lambda row: (-row.share, -row.items, row.first, row.second))[:50]
 
 
-def _agreement(
+def _compute_agreement(
     measure: str,
     attribute: str,
     shared: Mapping[tuple[int, Hashable], Mapping[str, float]],
@@ -293,27 +313,29 @@ def _agreement(
     compute_alphas: Callable[[Floats], Floats]
     if measure == "preferences":
         # The order of an item's responses is arbitrary, so each item counts in both orders.
-        values, coincidences = item_coincidences(np.concatenate([table, 1 - table]))
+        values, coincidences = compute_item_coincidences(np.concatenate([table, 1 - table]))
         per_item = (coincidences[: len(table)] + coincidences[len(table) :]).reshape(len(table), -1)
         compute_alphas = partial(_compute_ordinal_alphas, values)
     else:
-        per_item = item_moments(table)
-        compute_alphas = alpha_of_moments
+        per_item = compute_item_moments(table)
+        compute_alphas = alpha_from_moments
     prompt_ids: dict[Hashable, int] = {}
     prompt_of_row = [prompt_ids.setdefault(prompt_keys[item], len(prompt_ids)) for item, _ in shared]
     per_prompt = np.zeros((len(prompt_ids), per_item.shape[1]))
     np.add.at(per_prompt, prompt_of_row, per_item)
     (alpha,) = compute_alphas(per_item.sum(0)[None])
-    low, high = _interval(compute_alphas(_resampled(per_prompt, np.random.default_rng(seed))), len(prompt_ids))
-    return AnnotatorAgreement(measure, attribute, len(table), raw_agreement(table), float(alpha), low, high)
+    low, high = _bootstrap_interval(
+        compute_alphas(_bootstrap_sums(per_prompt, np.random.default_rng(seed))), len(prompt_ids)
+    )
+    return AnnotatorAgreement(measure, attribute, len(table), compute_raw_agreement(table), float(alpha), low, high)
 
 
 def _compute_ordinal_alphas(values: Floats, coincidences: Floats) -> Floats:
     """Compute the ordinal alpha of each row of `coincidences`, a flattened coincidence matrix over `values`."""
-    return np.array([alpha_of(row.reshape(len(values), -1), values, "ordinal") for row in coincidences])
+    return np.array([alpha_from_coincidences(row.reshape(len(values), -1), values, "ordinal") for row in coincidences])
 
 
-def _interval(resampled: Floats, prompt_count: int) -> tuple[float, float]:
+def _bootstrap_interval(resampled: Floats, prompt_count: int) -> tuple[float, float]:
     """Return the 95% interval, or NaN if all resamples are equal (as with one prompt) and so show no variation."""
     from preftune.statistics import expanded_percentiles  # slow to import
 
@@ -323,23 +345,23 @@ def _interval(resampled: Floats, prompt_count: int) -> tuple[float, float]:
     return np.nan, np.nan
 
 
-def _resampled(per_prompt: Floats, rng: np.random.Generator) -> Floats:
+def _bootstrap_sums(per_prompt: Floats, rng: np.random.Generator) -> Floats:
     """Return `[BOOTSTRAP_ROUNDS, columns]` sums of rows sampled with replacement.
 
     Equal rows are sampled together, which is fast because few rows are distinct.
     """
     distinct_rows, counts = np.unique(per_prompt, axis=0, return_counts=True)
-    sums: Floats = rng.multinomial(len(per_prompt), counts / len(per_prompt), size=ROUNDS) @ distinct_rows
+    sums: Floats = rng.multinomial(len(per_prompt), counts / len(per_prompt), size=BOOTSTRAP_ROUNDS) @ distinct_rows
     return sums
 
 
-def _annotators(
-    votes: Sequence[Judgement], gold_agreements: Mapping[str, Sequence[float]], failing: Set[str]
-) -> list[Annotator]:
-    agreed = with_majority(votes)
-    relative_times = _paces(votes)
-    reliability = reliabilities(agreed)
-    by_name: dict[str, list[Judgement]] = defaultdict(list)
+def _compute_annotator_stats(
+    votes: Sequence[Annotation], gold_agreements: Mapping[str, Sequence[float]], failing: Set[str]
+) -> list[AnnotatorStats]:
+    agreed = compute_majority_agreement(votes)
+    relative_times = _compute_relative_durations(votes)
+    reliability = compute_reliability_weights(agreed)
+    by_name: dict[str, list[Annotation]] = defaultdict(list)
     for vote in votes:
         by_name[vote.annotator].append(vote)
     rows = []
@@ -359,12 +381,12 @@ def _annotators(
         seconds = median(durations) if durations else None
         with_others = _mean_or_none(agreed.get(name, ()))
         rows.append(
-            Annotator(name, len(their_votes), reliability[name], researcher, seconds, tuple(flags), with_others)
+            AnnotatorStats(name, len(their_votes), reliability[name], researcher, seconds, tuple(flags), with_others)
         )
     return sorted(rows, key=lambda row: (-row.judgements, row.name))
 
 
-def _has_position_bias(votes: Sequence[Judgement]) -> bool:
+def _has_position_bias(votes: Sequence[Annotation]) -> bool:
     """Return whether an annotator's winners are nearly always in the same screen position."""
     positions = Counter(
         vote.shown.index(vote.value["winner"]) for vote in votes if vote.shown and vote.value.get("winner") is not None
@@ -376,7 +398,7 @@ def _mean_or_none(values: Sequence[float]) -> float | None:
     return float(np.mean(values)) if values else None
 
 
-def _paces(votes: Sequence[Judgement]) -> dict[str, float]:
+def _compute_relative_durations(votes: Sequence[Annotation]) -> dict[str, float]:
     """Return each annotator's median duration, relative to the typical duration in the same task."""
     times: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
     for vote in votes:
@@ -391,7 +413,7 @@ def _paces(votes: Sequence[Judgement]) -> dict[str, float]:
 
 
 @dataclass(frozen=True)
-class Results:
+class ProjectResults:
     """The report of a project, and of each of its tasks if it has several."""
 
     computed: float
@@ -401,7 +423,7 @@ class Results:
     tasks: Mapping[int, ProjectReport]
 
 
-def state_of(engine: Engine) -> str:
+def fingerprint_project(engine: Engine) -> str:
     """Return a hash that changes whenever the results may have changed."""
     with engine.connect() as connection:
         parts: list[object] = [
@@ -414,34 +436,38 @@ def state_of(engine: Engine) -> str:
                 select(tasks.c.id, tasks.c.name, tasks.c.overlap, tasks.c.options, tasks.c.removed).order_by(tasks.c.id)
             ).all(),
             connection.execute(select(persons.c.id, persons.c.name, persons.c.disabled).order_by(persons.c.id)).all(),
-            connection.scalar(select(func.max(events.c.id)).where(events.c.what == NAMED)),
+            connection.scalar(select(func.max(events.c.id)).where(events.c.what == MODELS_NAMED_EVENT)),
         ]
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:16]
 
 
-def stored(engine: Engine) -> Results | None:
+def load_cached_results(engine: Engine) -> ProjectResults | None:
     """Return the cached results, or None if there are none or an incompatible version of Preftune stored them."""
-    text = setting(engine, NAME)
+    text = get_setting(engine, RESULTS_SETTING)
     if text is None:
         return None
     try:
-        return TypeAdapter(Results).validate_python(json.loads(text))
+        return TypeAdapter(ProjectResults).validate_python(json.loads(text))
     except ValidationError:
         return None
 
 
-def compute(engine: Engine) -> Results:
+def compute_and_cache_results(engine: Engine) -> ProjectResults:
     """Compute the results and cache them in the project."""
-    copy = snapshot(engine)
+    copy = snapshot_database(engine)
     with copy.connect() as connection:
         annotated_tasks = connection.execute(
-            select(tasks.c.id, tasks.c.name).select_from(SAID).where(COUNTS).distinct().order_by(tasks.c.id)
+            select(tasks.c.id, tasks.c.name)
+            .select_from(ANNOTATION_JOIN)
+            .where(IS_COUNTED)
+            .distinct()
+            .order_by(tasks.c.id)
         ).all()
     by_task = {}
     if len(annotated_tasks) > 1:
-        by_task = {task: report(copy, name) for task, name in annotated_tasks}
-    results = Results(time.time(), state_of(copy), report(copy), by_task)
+        by_task = {task: build_project_report(copy, name) for task, name in annotated_tasks}
+    results = ProjectResults(time.time(), fingerprint_project(copy), build_project_report(copy), by_task)
     if copy is not engine:
         copy.dispose()
-    set_setting(engine, NAME, json.dumps(asdict(results)))
+    set_setting(engine, RESULTS_SETTING, json.dumps(asdict(results)))
     return results

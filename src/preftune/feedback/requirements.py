@@ -10,7 +10,7 @@ from preftune.errors import UserError
 from preftune.language import t
 
 
-def require_port(host: str, port: int) -> None:
+def require_free_port(host: str, port: int) -> None:
     """Raise UserError if the port cannot be bound, so that a command fails before it does any work."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
@@ -21,7 +21,7 @@ def require_port(host: str, port: int) -> None:
         raise UserError(t("cannot listen on port {port}: {reason}", port, reason), where=host, fix=fix) from None
 
 
-def require(*modules: str) -> None:
+def require_packages(*modules: str) -> None:
     """Raise UserError if any of these packages from the `app` extra is not installed."""
     missing = [name for name in modules if find_spec(name) is None]
     if missing:

@@ -25,7 +25,7 @@ from sqlalchemy import (
     and_,
 )
 
-VERSION = "0006"
+SCHEMA_VERSION = "0006"
 """Revision id of the latest migration."""
 
 
@@ -57,11 +57,11 @@ metadata = MetaData(
 )
 
 
-def _id() -> Column[int]:
+def _id_column() -> Column[int]:
     return Column("id", Integer, primary_key=True)
 
 
-def _to(table: str, *, nullable: bool = False) -> Column[int]:
+def _foreign_key(table: str, *, nullable: bool = False) -> Column[int]:
     return Column(table.removesuffix("s"), ForeignKey(f"{table}.id"), nullable=nullable)
 
 
@@ -71,7 +71,7 @@ settings = Table("settings", metadata, Column("name", String, primary_key=True),
 persons = Table(
     "persons",
     metadata,
-    _id(),
+    _id_column(),
     Column("name", String, nullable=False, unique=True),
     Column("role", String, nullable=False),  # admin, adjudicator, annotator or viewer
     Column("password", String),  # argon2 hash; null until the invitation is accepted
@@ -88,7 +88,7 @@ sessions = Table(
     "sessions",
     metadata,
     Column("token", String, primary_key=True),  # SHA-256 of the cookie
-    _to("persons"),
+    _foreign_key("persons"),
     Column("created", Float, nullable=False),
     Column("seen", Float, nullable=False),
 )
@@ -96,7 +96,7 @@ sessions = Table(
 tasks = Table(
     "tasks",
     metadata,
-    _id(),
+    _id_column(),
     Column("name", String, nullable=False, unique=True),
     Column("kind", String, nullable=False),
     Column("overlap", Integer, nullable=False),  # number of distinct annotators per item
@@ -125,8 +125,8 @@ admitted = Table(
 guidelines = Table(
     "guidelines",
     metadata,
-    _id(),
-    _to("tasks"),
+    _id_column(),
+    _foreign_key("tasks"),
     Column("text", Text, nullable=False),
     Column("created", Float, nullable=False),
 )
@@ -134,8 +134,8 @@ guidelines = Table(
 items = Table(
     "items",
     metadata,
-    _id(),
-    _to("tasks"),
+    _id_column(),
+    _foreign_key("tasks"),
     Column("digest", String, nullable=False),  # hash of prompt and responses, for deduplication
     Column("prompt", JSON, nullable=False),
     Column("done", Integer, nullable=False, server_default="0"),  # number of annotations that count
@@ -145,18 +145,18 @@ items = Table(
     UniqueConstraint("task", "digest"),
     Index(None, "task", "done"),
 )
-WAITING = and_(items.c.gold.is_(None), items.c.removed.is_(None))
+IS_REGULAR_ITEM = and_(items.c.gold.is_(None), items.c.removed.is_(None))
 """Regular items to annotate. A partial index on this condition makes finding the next one fast."""
-GOLD = items.c.gold.is_not(None)
+IS_GOLD_ITEM = items.c.gold.is_not(None)
 """Gold items, which a researcher uses to test annotators. They have a partial index too."""
-Index("ix_items_waiting", items.c.task, items.c.done, sqlite_where=WAITING, postgresql_where=WAITING)
-Index("ix_items_gold", items.c.task, sqlite_where=GOLD, postgresql_where=GOLD)
+Index("ix_items_waiting", items.c.task, items.c.done, sqlite_where=IS_REGULAR_ITEM, postgresql_where=IS_REGULAR_ITEM)
+Index("ix_items_gold", items.c.task, sqlite_where=IS_GOLD_ITEM, postgresql_where=IS_GOLD_ITEM)
 
 responses = Table(
     "responses",
     metadata,
-    _id(),
-    _to("items"),
+    _id_column(),
+    _foreign_key("items"),
     Column("number", Integer, nullable=False),
     Column("text", Text, nullable=False),
     Column("model", String),
@@ -175,9 +175,9 @@ pictures = Table(
 assignments = Table(
     "assignments",
     metadata,
-    _id(),
-    _to("items"),
-    _to("persons"),
+    _id_column(),
+    _foreign_key("items"),
+    _foreign_key("persons"),
     # Response numbers in display order; empty if unknown.
     Column("shown", JSON, nullable=False),
     # open, done, late, kept, skipped or withdrawn; for an adjudicator: disputed or verdict
@@ -194,13 +194,13 @@ assignments = Table(
 judgements = Table(
     "judgements",
     metadata,
-    _id(),
-    _to("assignments"),
+    _id_column(),
+    _foreign_key("assignments"),
     # Idempotency key chosen by the browser: a request that is sent twice counts once.
     Column("key", String, nullable=False, unique=True),
     Column("value", JSON(none_as_null=True)),  # null retracts the annotation
     Column("seconds", Float),
-    _to("guidelines", nullable=True),
+    _foreign_key("guidelines", nullable=True),
     Column("created", Float, nullable=False),
     Column("comment", Text),
     Index(None, "assignment"),
@@ -209,7 +209,7 @@ judgements = Table(
 links = Table(
     "links",
     metadata,
-    _id(),
+    _id_column(),
     Column("name", String, nullable=False),
     Column("token", String, nullable=False, unique=True),  # SHA-256 of the link's token
     Column("tasks", JSON, nullable=False),  # ids of the tasks given to people who join; empty for all tasks
@@ -225,8 +225,8 @@ links = Table(
 tokens = Table(
     "tokens",
     metadata,
-    _id(),
-    _to("persons"),
+    _id_column(),
+    _foreign_key("persons"),
     Column("name", String, nullable=False),
     Column("token", String, nullable=False, unique=True),  # SHA-256
     Column("created", Float, nullable=False),
@@ -238,8 +238,8 @@ tokens = Table(
 events = Table(
     "events",
     metadata,
-    _id(),
-    _to("persons", nullable=True),
+    _id_column(),
+    _foreign_key("persons", nullable=True),
     Column("what", String, nullable=False),
     Column("details", JSON, nullable=False),
     Column("created", Float, nullable=False),

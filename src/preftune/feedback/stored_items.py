@@ -11,23 +11,33 @@ from typing import Any, Literal
 from sqlalchemy import ColumnElement, Engine, Row, exists, func, or_, select, update
 
 from preftune.errors import UserError
-from preftune.feedback.database import exclusive, log, snapshot
-from preftune.feedback.judgements import ASSIGNED, IS_NEWEST, JUDGED, KEPT, PRESENT, SAID, SAID_AT, counted, has_words
-from preftune.feedback.kinds import preferences
-from preftune.feedback.new_items import DELETED, TAKEN_BACK
-from preftune.feedback.queue import count_late
+from preftune.feedback.database import locked_transaction, log_event, snapshot_database
+from preftune.feedback.judgements import (
+    ANNOTATED_AT,
+    ANNOTATED_STATES,
+    ANNOTATION_JOIN,
+    ASSIGNMENT_JOIN,
+    IS_NEWEST,
+    IS_NOT_DELETED,
+    KEPT,
+    build_search_condition,
+    load_valid_annotations,
+)
+from preftune.feedback.kinds import iter_pairwise_outcomes
+from preftune.feedback.new_items import ITEM_DELETED_EVENT, ITEM_RESTORED_EVENT
+from preftune.feedback.queue import promote_late_annotations
 from preftune.feedback.schema import assignments, events, items, judgements, persons, responses, tasks
-from preftune.feedback.work import REPORTED
+from preftune.feedback.work import ITEM_REPORTED_EVENT
 from preftune.language import t
 
-State = Literal["open", "partly judged", "done", "disputed", "skipped", "reported", "test item", "deleted"]
+ItemState = Literal["open", "partly judged", "done", "disputed", "skipped", "reported", "test item", "deleted"]
 """The states by which items can be filtered. A "test item" is a gold item, used to test annotators."""
-PAGE = 50
+PAGE_SIZE = 50
 """Items per page."""
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class ItemSummary:
     """An item's row in a listing."""
 
     id: int
@@ -53,10 +63,10 @@ class Vote:
 
 
 @dataclass(frozen=True, slots=True)
-class Whole:
+class ItemDetails:
     """An item with its responses and all votes."""
 
-    item: Listed
+    item: ItemSummary
     kind: str
     prompt: Any
     texts: Sequence[str]
@@ -65,7 +75,7 @@ class Whole:
     votes: Sequence[Vote]
 
 
-def find(
+def search_items(
     engine: Engine,
     search: str = "",
     task: int | None = None,
@@ -74,7 +84,7 @@ def find(
     disputed: Collection[int] = (),
     page: int = 1,
     only: Collection[int] | None = None,
-) -> tuple[int, list[Listed]]:
+) -> tuple[int, list[ItemSummary]]:
     """Return the number of items that match the filters, and one page of them.
 
     `disputed` lists the items in that state. `only` restricts the search to these items.
@@ -94,7 +104,7 @@ def find(
     else:
         conditions.append(items.c.removed.is_(None))
     if state == "reported":
-        conditions.append(items.c.id.in_(reported(engine)))
+        conditions.append(items.c.id.in_(find_reported_items(engine)))
     conditions += states.get(state, [])
     if only is not None:
         conditions.append(items.c.id.in_(only))
@@ -104,39 +114,39 @@ def find(
         conditions.append(of_item.where(assignments.c.person == person, assignments.c.state != "open"))
     search = search.strip()
     if search:
-        conditions.append(has_words(search))
-        engine = snapshot(engine)  # a text search is slow, and must not block annotators
+        conditions.append(build_search_condition(search))
+        engine = snapshot_database(engine)  # a text search is slow, and must not block annotators
     with engine.connect() as connection:
         count = connection.scalar(select(func.count()).select_from(items.join(tasks)).where(*conditions)) or 0
         query = select(items, tasks.c.name, tasks.c.overlap).join(tasks).where(*conditions).order_by(items.c.id)
-        rows = connection.execute(query.limit(PAGE).offset((page - 1) * PAGE))
-        return count, [_listed(row) for row in rows]
+        rows = connection.execute(query.limit(PAGE_SIZE).offset((page - 1) * PAGE_SIZE))
+        return count, [_summarize_item(row) for row in rows]
 
 
-def reported(engine: Engine) -> set[int]:
+def find_reported_items(engine: Engine) -> set[int]:
     """Return the items that annotators reported as faulty. Annotating an item afterwards retracts the report."""
     skipped = (
         select(assignments.c.person, assignments.c.item)
-        .select_from(ASSIGNED)
-        .where(assignments.c.state == "skipped", PRESENT)
+        .select_from(ASSIGNMENT_JOIN)
+        .where(assignments.c.state == "skipped", IS_NOT_DELETED)
     )
     with engine.connect() as connection:
         reports = {
             (row.person, row.details["item"])
-            for row in connection.execute(select(events).where(events.c.what == REPORTED))
+            for row in connection.execute(select(events).where(events.c.what == ITEM_REPORTED_EVENT))
         }
         if not reports:
             return set()
         return {row.item for row in connection.execute(skipped) if (row.person, row.item) in reports}
 
 
-def won(engine: Engine, better: str, worse: str) -> set[int]:
+def find_items_won_by(engine: Engine, better: str, worse: str) -> set[int]:
     """Return the items in which an annotator preferred a response of model `better` to one of model `worse`."""
     item_ids = set()
-    for annotation in counted(snapshot(engine))[0]:
+    for annotation in load_valid_annotations(snapshot_database(engine))[0]:
         if annotation.is_verdict or not {better, worse} <= set(annotation.models):
             continue
-        for first, second, outcome in preferences(annotation.kind, annotation.value):
+        for first, second, outcome in iter_pairwise_outcomes(annotation.kind, annotation.value):
             pair = (annotation.models[first], annotation.models[second])
             wins_as_first = outcome > 0.5 and pair == (better, worse)
             wins_as_second = outcome < 0.5 and pair == (worse, better)
@@ -145,7 +155,7 @@ def won(engine: Engine, better: str, worse: str) -> set[int]:
     return item_ids
 
 
-def judges(engine: Engine) -> list[tuple[int, str]]:
+def list_annotators(engine: Engine) -> list[tuple[int, str]]:
     """Return the id and name of everyone who has annotated or skipped an item."""
     ended = exists().where(assignments.c.person == persons.c.id, assignments.c.state != "open")
     with engine.connect() as connection:
@@ -153,18 +163,18 @@ def judges(engine: Engine) -> list[tuple[int, str]]:
         return [(row.id, row.name) for row in rows]
 
 
-def _listed(row: Any) -> Listed:
+def _summarize_item(row: Any) -> ItemSummary:
     text = row.prompt
     if not isinstance(text, str):
         text = next((turn["content"] for turn in reversed(row.prompt) if turn["role"] == "user"), "")
-    return Listed(row.id, text, row.name, row.done, row.overlap, row.removed is not None, row.gold is not None)
+    return ItemSummary(row.id, text, row.name, row.done, row.overlap, row.removed is not None, row.gold is not None)
 
 
-def whole(engine: Engine, item: int) -> Whole:
+def load_item_details(engine: Engine, item: int) -> ItemDetails:
     """Load an item with all its votes. Raises UserError if it does not exist."""
     query = select(items, tasks.c.name, tasks.c.overlap, tasks.c.kind).join(tasks).where(items.c.id == item)
     people = select(assignments, persons.c.name, persons.c.disabled).join(persons)
-    history = select(judgements, SAID_AT).join(assignments).where(assignments.c.item == item)
+    history = select(judgements, ANNOTATED_AT).join(assignments).where(assignments.c.item == item)
     with engine.connect() as connection:
         row = connection.execute(query).first()
         if row is None:
@@ -178,40 +188,40 @@ def whole(engine: Engine, item: int) -> Whole:
         votes = []
         for assignment in connection.execute(people.where(assignments.c.item == item).order_by(assignments.c.id)):
             state = assignment.state
-            if assignment.disabled and state in JUDGED:
+            if assignment.disabled and state in ANNOTATED_STATES:
                 state = "withdrawn"
             votes.append(Vote(assignment.name, state, assignment.reason, versions[assignment.id]))
     texts = [response.text for response in response_rows]
     models = [response.model for response in response_rows]
-    return Whole(_listed(row), row.kind, row.prompt, texts, models, row.gold, votes)
+    return ItemDetails(_summarize_item(row), row.kind, row.prompt, texts, models, row.gold, votes)
 
 
-def set_removed(engine: Engine, item: int, removed: bool, by: int | None) -> None:
+def set_item_removed(engine: Engine, item: int, removed: bool, by: int | None) -> None:
     """Delete or restore an item. Raises UserError if it does not exist."""
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         changed = update(items).where(items.c.id == item).values(removed=time.time() if removed else None)
         if connection.scalar(changed.returning(items.c.id)) is None:
             raise UserError("there is no such question", where=t("item {item}", item))
-        log(connection, by, DELETED if removed else TAKEN_BACK, {"item": item})
+        log_event(connection, by, ITEM_DELETED_EVENT if removed else ITEM_RESTORED_EVENT, {"item": item})
 
 
-def ask_more(engine: Engine, item: int, by: int | None) -> None:
+def request_more_annotations(engine: Engine, item: int, by: int | None) -> None:
     """Reopen an item for another `overlap` annotators. Its existing annotations still count.
 
     Raises UserError if the item does not exist or is a gold item.
     """
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         changed = update(items).where(items.c.id == item, items.c.gold.is_(None)).values(done=0)
         if connection.scalar(changed.returning(items.c.id)) is None:
             raise UserError("there is no such question", where=t("item {item}", item))
         connection.execute(
             update(assignments).where(assignments.c.item == item, assignments.c.state == "done").values(state=KEPT)
         )
-        count_late(connection, items.c.id == item, time.time())
-        log(connection, by, "gave an item out again", {"item": item})
+        promote_late_annotations(connection, items.c.id == item, time.time())
+        log_event(connection, by, "gave an item out again", {"item": item})
 
 
-def judged_items(engine: Engine, person: int, search: str = "", page: int = 1) -> tuple[list[Any], int]:
+def list_annotated_items(engine: Engine, person: int, search: str = "", page: int = 1) -> tuple[list[Any], int]:
     """Return one page of the items that a person has annotated, newest first, and their total number.
 
     `search` is matched against prompts, responses and comments. Each row has the assignment's `id`, `kind`, `prompt`
@@ -226,14 +236,18 @@ def judged_items(engine: Engine, person: int, search: str = "", page: int = 1) -
             judgements.c.value,
             judgements.c.comment,
         )
-        .select_from(SAID)
-        .where(assignments.c.person == person, assignments.c.state.in_(JUDGED), IS_NEWEST)
+        .select_from(ANNOTATION_JOIN)
+        .where(assignments.c.person == person, assignments.c.state.in_(ANNOTATED_STATES), IS_NEWEST)
     )
     if search:
-        query = query.where(or_(has_words(search), judgements.c.comment.icontains(search, autoescape=True)))
+        query = query.where(
+            or_(build_search_condition(search), judgements.c.comment.icontains(search, autoescape=True))
+        )
     with engine.connect() as connection:
         count = connection.scalar(select(func.count()).select_from(query.subquery())) or 0
         rows = (
-            query.order_by(assignments.c.expires.desc(), assignments.c.id.desc()).limit(PAGE).offset(PAGE * (page - 1))
+            query.order_by(assignments.c.expires.desc(), assignments.c.id.desc())
+            .limit(PAGE_SIZE)
+            .offset(PAGE_SIZE * (page - 1))
         )
         return list(connection.execute(rows)), count

@@ -12,39 +12,54 @@ from typing import Any, NamedTuple
 
 from preftune.data import formats
 from preftune.data.dataset import ReadAs
-from preftune.data.formats.cells import Record, unnamed
-from preftune.data.formats.files import TABLES, DataSource, SourceRow, sources, table_of, top_of
-from preftune.data.formats.recognise import is_known
-from preftune.data.formats.workbooks import WORKBOOKS, about_hidden_rows, sheets
+from preftune.data.formats.cells import Record, default_column_name
+from preftune.data.formats.files import (
+    TABLE_SUFFIXES,
+    DataSource,
+    SourceRow,
+    open_table_source,
+    preview_table,
+    resolve_sources,
+)
+from preftune.data.formats.recognise import is_known_column
+from preftune.data.formats.workbooks import WORKBOOK_SUFFIXES, describe_hidden_cells, list_workbook_sheets
 from preftune.data.records import Example
 from preftune.data.tables import models
 from preftune.data.tables.columns import Columns
-from preftune.data.tables.questions import questions
+from preftune.data.tables.questions import ask_about_unused_columns
 from preftune.data.tables.reading import looks_like_a_row
-from preftune.data.tables.values import is_picture
+from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
 from preftune.feedback import pictures
-from preftune.feedback.column_roles import Ask, Roles, asks, fields_of, guess, roles_in, roles_of
-from preftune.feedback.importers.answers import Unclear
-from preftune.feedback.importers.read import judgements_in
-from preftune.feedback.importers.settings import ENDINGS
-from preftune.feedback.judgements import Judgement
-from preftune.feedback.kinds import KINDS, OF_TEXT
+from preftune.feedback.column_roles import (
+    ColumnQuestion,
+    Roles,
+    build_column_questions,
+    guess_column_roles,
+    roles_from_column_mapping,
+    roles_from_used_columns,
+    roles_to_column_mapping,
+)
+from preftune.feedback.importers.answers import AmbiguousAnnotationError
+from preftune.feedback.importers.read import parse_annotation_rows
+from preftune.feedback.importers.settings import SETTINGS_SUFFIXES
+from preftune.feedback.judgements import Annotation
+from preftune.feedback.kinds import KINDS, TEXT_ONLY_KINDS
 from preftune.feedback.new_items import Item
-from preftune.feedback.tasks import items_of, together
-from preftune.feedback.uploads import Upload, readable
+from preftune.feedback.tasks import examples_to_items, group_for_comparison
+from preftune.feedback.uploads import Upload, transcode_to_utf8
 
-IMPORT = "import"
+IMPORT_KIND = "import"
 """A choice alongside the task kinds: import the annotations that the files contain."""
-_PLACES = 5
-_SHOWN = 5
+_MAX_LOCATIONS = 5
+_PREVIEW_ROWS = 5
 """Number of leading rows in the preview, including the header."""
-_FROM_MIDDLE = 2
+_MIDDLE_ROWS = 2
 """Number of preview rows from the middle of the file."""
-_WITH_SETTINGS = "Correct it, or for another tool's export upload its settings too (config.xml, config.yaml)."
+_SETTINGS_FIX = "Correct it, or for another tool's export upload its settings too (config.xml, config.yaml)."
 
 
-class LeftOut(NamedTuple):
+class DroppedRows(NamedTuple):
     """Rows that cannot be used: the reason, their number, and the locations of the first few."""
 
     reason: str
@@ -52,7 +67,7 @@ class LeftOut(NamedTuple):
     places: tuple[str, ...] = ()
 
 
-class ShownRow(NamedTuple):
+class PreviewRow(NamedTuple):
     """A preview row, as it is in the file."""
 
     line: str
@@ -62,12 +77,12 @@ class ShownRow(NamedTuple):
 
 
 @dataclass(frozen=True)
-class RowsRead:
+class ParsedRows:
     """Parsed rows: the records, and the annotations if there are any."""
 
     examples: tuple[Example, ...]
-    judged: tuple[Judgement, ...]
-    left_out: tuple[LeftOut, ...]
+    judged: tuple[Annotation, ...]
+    left_out: tuple[DroppedRows, ...]
     used: Mapping[str, str]
     """The field that each column was mapped to."""
     notes: tuple[str, ...]
@@ -76,10 +91,10 @@ class RowsRead:
 
 
 @dataclass(frozen=True, kw_only=True)
-class UploadContent(RowsRead):
+class UploadContent(ParsedRows):
     """A parsed upload, with the preview that lets the user check and change how it was read."""
 
-    rows: tuple[ShownRow, ...]
+    rows: tuple[PreviewRow, ...]
     """The preview: the first rows, and some from the middle."""
     count: int
     """Number of rows that were parsed."""
@@ -88,7 +103,7 @@ class UploadContent(RowsRead):
     roles: Roles
     is_table: bool
     """Whether the column roles can be changed. Data with lists and objects is self-describing."""
-    asks: tuple[Ask, ...]
+    asks: tuple[ColumnQuestion, ...]
     heading: int | None
     """The header's line number; 0 for a table without a header, None for files in which every value has a key."""
 
@@ -98,22 +113,22 @@ class UploadContent(RowsRead):
         if not self.is_table:
             return {}
         unused = [column for column, role in self.roles.items() if not role]
-        return {"heading": self.heading, "columns": fields_of(self.roles), "unused": unused}
+        return {"heading": self.heading, "columns": roles_to_column_mapping(self.roles), "unused": unused}
 
     @property
     def kinds(self) -> list[str]:
         """The task kinds that fit this data, most likely first."""
         kinds = []
         if self.judged:
-            kinds.append(IMPORT)
-        sizes = Counter(len(example.responses) for example in together(self.examples, "pair"))
+            kinds.append(IMPORT_KIND)
+        sizes = Counter(len(example.responses) for example in group_for_comparison(self.examples, "pair"))
         if not sizes:
             return kinds
         usual_size = sizes.most_common(1)[0][0]
         kinds.append({0: "write", 1: "rate", 2: "pair"}.get(usual_size, "rank"))
-        has_images = any(is_picture(response.text) for example in self.examples for response in example.responses)
+        has_images = any(is_project_image(response.text) for example in self.examples for response in example.responses)
         for name, kind in KINDS.items():
-            if has_images and name in OF_TEXT:
+            if has_images and name in TEXT_ONLY_KINDS:
                 continue
             if kind.responses[0] <= usual_size and name not in kinds:
                 kinds.append(name)
@@ -122,12 +137,12 @@ class UploadContent(RowsRead):
     def items(self, kind: str) -> tuple[list[Item], int]:
         """Return the items for a task of this kind, and the number of records with too few responses for it."""
         min_responses = KINDS[kind].responses[0]
-        examples = together(self.examples, kind)
+        examples = group_for_comparison(self.examples, kind)
         usable = [example for example in examples if len(example.responses) >= min_responses]
-        return list(items_of(usable, kind)), len(examples) - len(usable)
+        return list(examples_to_items(usable, kind)), len(examples) - len(usable)
 
 
-def read(
+def parse_upload(
     upload: Upload, most: int | None = None, kind: str = "", read_as: Mapping[str, ReadAs] | None = None
 ) -> UploadContent:
     """Parse an upload with its choices: `sheet`, `encoding`, and each of `tables`' `heading` and column `roles`.
@@ -140,37 +155,46 @@ def read(
     choices = upload.choices
     sheet = choices.get("sheet", "")
     table_choices = choices.get("tables", {}).get(sheet, {})
-    all_rows, top, problems = _rows(_files(upload), sheet, table_choices.get("heading"), upload)
+    all_rows, top, problems = _load_rows(_list_readable_files(upload), sheet, table_choices.get("heading"), upload)
     by_file = {name: list(rows[:most]) for name, rows in all_rows.items()}
-    columns = _columns(by_file) or list(top.columns)
-    settings = [path for path in upload.files if path.suffix.lower() in ENDINGS]
+    columns = _list_columns(by_file) or list(top.columns)
+    settings = [path for path in upload.files if path.suffix.lower() in SETTINGS_SUFFIXES]
     valid_rows = [row for _, row in chain(*by_file.values()) if isinstance(row, Mapping)]
     is_table = all(not isinstance(value, list | Mapping) for row in valid_rows[:20] for value in row.values())
-    chosen_roles = _placed(table_choices.get("roles", {}), columns) if is_table else {}
+    chosen_roles = _match_roles_to_columns(table_choices.get("roles", {}), columns) if is_table else {}
     open_questions: Iterable[str] = ()
     if chosen_roles:
         roles = chosen_roles
-        parsed = _read(_with_roles(by_file, roles), settings, kind, problems, fields_of(roles), read_as or {})
+        parsed = _parse_rows(
+            _drop_unused_columns(by_file, roles),
+            settings,
+            kind,
+            problems,
+            roles_to_column_mapping(roles),
+            read_as or {},
+        )
         # The reader only saw the columns in use, so it could not ask about the others.
         unused = [column for column, role in roles.items() if role is None]
-        open_questions = questions(fields_of(roles), unused, valid_rows[:100])
+        open_questions = ask_about_unused_columns(roles_to_column_mapping(roles), unused, valid_rows[:100])
     else:
-        parsed = _read(by_file, settings, kind, problems, None, read_as or {})
-        roles = roles_of(parsed.used, columns)
+        parsed = _parse_rows(by_file, settings, kind, problems, None, read_as or {})
+        roles = roles_from_used_columns(parsed.used, columns)
         has_responses = any(example.responses for example in parsed.examples)
         if valid_rows and is_table and not parsed.judged and not has_responses:
-            guessed = guess(valid_rows[:100], roles)
+            guessed = guess_column_roles(valid_rows[:100], roles)
             if guessed != roles:
                 roles = guessed
-                parsed = _read(_with_roles(by_file, roles), settings, kind, problems, fields_of(roles), {})
+                parsed = _parse_rows(
+                    _drop_unused_columns(by_file, roles), settings, kind, problems, roles_to_column_mapping(roles), {}
+                )
     count = sum(map(len, by_file.values()))
     flat_rows = list(chain(*all_rows.values()))
-    workbooks = [path for path in upload.files if path.name.lower().endswith(WORKBOOKS)]
-    hidden = [line for path in workbooks for line in about_hidden_rows(path, path.name, choices.get("sheet"))]
+    workbooks = [path for path in upload.files if path.name.lower().endswith(WORKBOOK_SUFFIXES)]
+    hidden = [line for path in workbooks for line in describe_hidden_cells(path, path.name, choices.get("sheet"))]
     notes = (*hidden, *(note for note in parsed.notes if not getattr(note, "options", ())))
-    column_questions: tuple[Ask, ...] = ()
+    column_questions: tuple[ColumnQuestion, ...] = ()
     if not table_choices.get("settled"):
-        column_questions = tuple(asks((*parsed.notes, *open_questions), roles))
+        column_questions = tuple(build_column_questions((*parsed.notes, *open_questions), roles))
     return UploadContent(
         **vars(parsed) | {"notes": notes},
         rows=top.shown(columns, flat_rows),
@@ -183,14 +207,14 @@ def read(
     )
 
 
-def with_one_answer(upload: Upload, content: UploadContent, most: int | None = None) -> list[Example]:
+def find_single_response_records(upload: Upload, content: UploadContent, most: int | None = None) -> list[Example]:
     """Return the records that have only one response and so cannot be compared. A model can generate a second one."""
     if not content.is_table:
         return [example for example in content.examples if len(example.responses) == 1]
     choices = upload.choices
     sheet = choices.get("sheet", "")
     heading = choices.get("tables", {}).get(sheet, {}).get("heading")
-    by_file, _, _ = _rows(_files(upload), sheet, heading, upload)
+    by_file, _, _ = _load_rows(_list_readable_files(upload), sheet, heading, upload)
     response_columns = [column for column, role in content.roles.items() if role == "response"]
     examples = []
     for column in response_columns:
@@ -204,9 +228,11 @@ def with_one_answer(upload: Upload, content: UploadContent, most: int | None = N
             matching = [row for row in rows[:most] if _list_filled_columns(row.row, response_columns) == [column]]
             if matching:
                 selected[name] = matching
-        model = column if models.may_be_model(column) else None
-        for example in _read(_with_roles(selected, roles), [], "rate", {}, fields_of(roles), {}).examples:
-            named = tuple(models.by_model(response, model) for response in example.responses)
+        model = column if models.may_be_model_column(column) else None
+        for example in _parse_rows(
+            _drop_unused_columns(selected, roles), [], "rate", {}, roles_to_column_mapping(roles), {}
+        ).examples:
+            named = tuple(models.with_model_name(response, model) for response in example.responses)
             examples.append(replace(example, responses=named))
     return examples
 
@@ -217,15 +243,15 @@ def _list_filled_columns(row: Any, columns: Sequence[str]) -> list[str]:
     return [column for column in columns if str(row.get(column) or "").strip()]
 
 
-def as_before(upload: Upload, reading: Mapping[str, Any]) -> dict[str, Any]:
+def reuse_column_mapping(upload: Upload, reading: Mapping[str, Any]) -> dict[str, Any]:
     """Return the choices that reuse a task's earlier column mapping, or `{}` if the upload has different columns."""
     if not reading:
         return {}
     for heading in dict.fromkeys((None, reading.get("heading"))):
-        columns = _columns(_rows(_files(upload), "", heading, upload)[0])
-        roles = {column: role or "" for column, role in roles_in(reading["columns"], columns).items()}
+        columns = _list_columns(_load_rows(_list_readable_files(upload), "", heading, upload)[0])
+        roles = {column: role or "" for column, role in roles_from_column_mapping(reading["columns"], columns).items()}
         unused = {column for column, role in roles.items() if not role}
-        if unused == set(reading["unused"]) and fields_of(roles) == reading["columns"]:
+        if unused == set(reading["unused"]) and roles_to_column_mapping(roles) == reading["columns"]:
             table: dict[str, Any] = {"roles": roles, "settled": True}
             if heading is not None:
                 table["heading"] = heading
@@ -233,7 +259,7 @@ def as_before(upload: Upload, reading: Mapping[str, Any]) -> dict[str, Any]:
     return {}
 
 
-def _placed(roles: Roles, columns: Sequence[str]) -> Roles:
+def _match_roles_to_columns(roles: Roles, columns: Sequence[str]) -> Roles:
     """Match chosen roles to columns by name, or by position if the names have changed. Return `{}` if neither fits."""
     used = {column for column, role in roles.items() if role}
     if not used:
@@ -245,20 +271,20 @@ def _placed(roles: Roles, columns: Sequence[str]) -> Roles:
     return {}
 
 
-def _files(upload: Upload) -> tuple[Path, ...]:
-    return tuple(readable(path, upload.choices.get("encoding", "")) for path in upload.files)
+def _list_readable_files(upload: Upload) -> tuple[Path, ...]:
+    return tuple(transcode_to_utf8(path, upload.choices.get("encoding", "")) for path in upload.files)
 
 
-def sheets_of(upload: Upload) -> list[str]:
+def list_sheets(upload: Upload) -> list[str]:
     """Return the sheets that the user can choose from; an empty list unless it is one workbook with several."""
     files = upload.files
-    if len(files) != 1 or files[0].suffix.lower() not in WORKBOOKS:
+    if len(files) != 1 or files[0].suffix.lower() not in WORKBOOK_SUFFIXES:
         return []
-    names = sheets(files[0])
+    names = list_workbook_sheets(files[0])
     return names if len(names) > 1 else []
 
 
-class _Top(NamedTuple):
+class _TableHead(NamedTuple):
     """The header and first rows of an upload's first table. Other kinds of files have no `heading`."""
 
     heading: int | None = None
@@ -268,13 +294,13 @@ class _Top(NamedTuple):
     @property
     def columns(self) -> dict[str, int]:
         """The index of each column."""
-        return {name or unnamed(place): place - 1 for place, name in enumerate(self.names, 1)}
+        return {name or default_column_name(place): place - 1 for place, name in enumerate(self.names, 1)}
 
-    def shown(self, columns: Sequence[str], rows: Sequence[SourceRow]) -> tuple[ShownRow, ...]:
+    def shown(self, columns: Sequence[str], rows: Sequence[SourceRow]) -> tuple[PreviewRow, ...]:
         """Build the preview with which the user checks the column roles."""
         indices = [self.columns.get(column, -1) for column in columns]
         valid_rows = [(where.rpartition(":")[2], row) for where, row in rows if isinstance(row, Mapping)]
-        rows_with_images = {line: row for line, row in valid_rows if any(map(is_picture, row.values()))}
+        rows_with_images = {line: row for line, row in valid_rows if any(map(is_project_image, row.values()))}
         preview = []
         for line_number, cells in self.rows:
             place = self._classify_line(line_number)
@@ -286,14 +312,14 @@ class _Top(NamedTuple):
                 values = filled  # a title
             else:
                 values = [cells[index] if 0 <= index < len(cells) else "" for index in indices]
-            preview.append(ShownRow(str(line_number), values, place))
+            preview.append(PreviewRow(str(line_number), values, place))
         if not self.rows:
-            for line, row in valid_rows[:_SHOWN]:
-                preview.append(ShownRow(line, [row.get(column) for column in columns], "first"))
+            for line, row in valid_rows[:_PREVIEW_ROWS]:
+                preview.append(PreviewRow(line, [row.get(column) for column in columns], "first"))
         middle = len(valid_rows) // 2
-        if middle > _SHOWN:
-            for line, row in valid_rows[middle : middle + _FROM_MIDDLE]:
-                preview.append(ShownRow(line, [row.get(column) for column in columns], "middle"))
+        if middle > _PREVIEW_ROWS:
+            for line, row in valid_rows[middle : middle + _MIDDLE_ROWS]:
+                preview.append(PreviewRow(line, [row.get(column) for column in columns], "middle"))
         return tuple(preview)
 
     def _classify_line(self, line: int) -> str:
@@ -305,35 +331,35 @@ class _Top(NamedTuple):
 
 
 @lru_cache(maxsize=1)
-def _rows(
+def _load_rows(
     files: tuple[Path, ...], sheet: str, heading: int | None, upload: Upload
-) -> tuple[dict[str, list[SourceRow]], _Top, Mapping[str, str]]:
+) -> tuple[dict[str, list[SourceRow]], _TableHead, Mapping[str, str]]:
     """Load the rows of each file, the head of the first table, and the images that cannot be displayed.
 
     The result is cached, because the user previews the same files several times while choosing the settings.
     """
     by_file: dict[str, list[SourceRow]] = {}
     problems: dict[str, str] = {}
-    find_image = pictures.among(upload.pictures)
-    data_files = [path for path in files if path.suffix.lower() not in ENDINGS]
-    are_tables = all(path.suffix.lower() in TABLES for path in data_files)
-    top = _Top()
+    find_image = pictures.make_file_finder(upload.pictures)
+    data_files = [path for path in files if path.suffix.lower() not in SETTINGS_SUFFIXES]
+    are_tables = all(path.suffix.lower() in TABLE_SUFFIXES for path in data_files)
+    top = _TableHead()
     for path in data_files:
         folder = f"{path.parent}/"  # removed from locations and messages
         try:
             line = None
             if are_tables:
                 if not by_file:
-                    line, top = _beginning(path, sheet, heading)
+                    line, top = _read_table_head(path, sheet, heading)
                 else:
-                    line, head = _beginning(path, sheet, heading or None)
+                    line, head = _read_table_head(path, sheet, heading or None)
                     if line and head.names != top.names:  # the header line was chosen for the first file
-                        line, _ = _beginning(path, sheet, None)
-                source = table_of(path, sheet or None, line)
+                        line, _ = _read_table_head(path, sheet, None)
+                source = open_table_source(path, sheet or None, line)
             else:
-                (source,) = sources(path)
-            rows = pictures.from_cells(source.rows(), path, sheet or None, line)
-            by_file[path.name], missing = pictures.read(
+                (source,) = resolve_sources(path)
+            rows = pictures.inline_workbook_images(source.rows(), path, sheet or None, line)
+            by_file[path.name], missing = pictures.resolve_row_images(
                 (SourceRow(where.replace(folder, ""), row) for where, row in rows), find_image, upload.ready
             )
             problems |= missing
@@ -349,22 +375,22 @@ def _rows(
     return by_file, top, problems
 
 
-def _beginning(path: Path, sheet: str, heading: int | None) -> tuple[int | None, _Top]:
+def _read_table_head(path: Path, sheet: str, heading: int | None) -> tuple[int | None, _TableHead]:
     """Return the header line to pass to the reader (None to let it detect the header) and the table's head."""
-    raw, names = top_of(path, sheet or None, heading)
-    if heading is None and looks_like_a_row(names.names) and not any(map(is_known, names.names)):
+    raw, names = preview_table(path, sheet or None, heading)
+    if heading is None and looks_like_a_row(names.names) and not any(map(is_known_column, names.names)):
         heading = 0
-        raw, names = top_of(path, sheet or None, heading)
+        raw, names = preview_table(path, sheet or None, heading)
     rows_above = sum(line < names.line for line, _ in raw)
-    return heading, _Top(names.line, names.names, raw[: _SHOWN + rows_above])
+    return heading, _TableHead(names.line, names.names, raw[: _PREVIEW_ROWS + rows_above])
 
 
-def _columns(by_file: Mapping[str, Sequence[SourceRow]]) -> list[str]:
+def _list_columns(by_file: Mapping[str, Sequence[SourceRow]]) -> list[str]:
     rows = (row for _, row in chain(*by_file.values()) if isinstance(row, Mapping))
     return list(dict.fromkeys(chain.from_iterable(rows)))
 
 
-def _with_roles(by_file: Mapping[str, Sequence[SourceRow]], roles: Roles) -> dict[str, list[SourceRow]]:
+def _drop_unused_columns(by_file: Mapping[str, Sequence[SourceRow]], roles: Roles) -> dict[str, list[SourceRow]]:
     """Remove the columns that have no role."""
     filtered: dict[str, list[SourceRow]] = {}
     for name, rows in by_file.items():
@@ -376,61 +402,63 @@ def _with_roles(by_file: Mapping[str, Sequence[SourceRow]], roles: Roles) -> dic
     return filtered
 
 
-def _read(
+def _parse_rows(
     by_file: Mapping[str, Sequence[SourceRow]],
     settings: Sequence[Path],
     kind: str,
     image_problems: Mapping[str, str],
     columns: Columns | None,
     read_as: Mapping[str, ReadAs],
-) -> RowsRead:
+) -> ParsedRows:
     """Parse rows into records and annotations, or only into what `kind` needs if it is given.
 
     `columns` is the mapping that the user chose, and `image_problems` has the images that cannot be displayed.
     """
     datasets: dict[str, formats.Dataset] = {}
     problems: dict[str, str] = {}
-    if kind != IMPORT:
+    if kind != IMPORT_KIND:
         for name, rows in by_file.items():
             try:
                 source = DataSource(name, lambda rows=rows: iter(rows), lambda: iter(()))  # type: ignore[misc]
-                datasets[name] = pictures.without_unseen(_records(source, columns, read_as), image_problems)
+                datasets[name] = pictures.drop_records_with_broken_images(
+                    _read_records(source, columns, read_as), image_problems
+                )
             except UserError as error:
-                problems.setdefault(error.what, _problem(error))
+                problems.setdefault(error.what, _format_problem(error))
     all_read_as = dict(read_as)
     for dataset in datasets.values():
         all_read_as.update(dataset.read_as)
     imported = None
     notes: list[str] = []
-    if kind in ("", IMPORT):
+    if kind in ("", IMPORT_KIND):
         try:
-            imported = judgements_in(by_file, settings, columns, image_problems, all_read_as)
+            imported = parse_annotation_rows(by_file, settings, columns, image_problems, all_read_as)
         except UserError as error:
-            problems = {error.what: _problem(error, _WITH_SETTINGS), **problems}
-            if isinstance(error, Unclear):
+            problems = {error.what: _format_problem(error, _SETTINGS_FIX), **problems}
+            if isinstance(error, AmbiguousAnnotationError):
                 notes.append(problems[error.what])
-    examples = tuple(models.by_file([(name, dataset.examples) for name, dataset in datasets.items()]))
+    examples = tuple(models.name_models_after_files([(name, dataset.examples) for name, dataset in datasets.items()]))
     if imported is not None:
-        left_out = tuple(LeftOut(reason, count) for reason, count in imported.left_out.most_common())
+        left_out = tuple(DroppedRows(reason, count) for reason, count in imported.left_out.most_common())
         notes = [*imported.account.questions, *imported.notes]
         unique_notes = tuple(dict.fromkeys(notes))
-        return RowsRead(examples, imported.judged, left_out, imported.account.used, unique_notes, all_read_as)
+        return ParsedRows(examples, imported.judged, left_out, imported.account.used, unique_notes, all_read_as)
     notes += [line for dataset in datasets.values() for line in dataset.account.questions]
     if not datasets:
         notes += problems.values()
     if not any(example.responses for example in examples):  # explain why the images are missing
-        notes += [pictures.why(reason) for reason in image_problems.values()]
+        notes += [pictures.describe_image_problem(reason) for reason in image_problems.values()]
     used = {column: field for dataset in datasets.values() for column, field in dataset.account.used.items()}
-    left_out = tuple(part for dataset in datasets.values() for part in _left_out(dataset))
-    return RowsRead(examples, (), left_out, used, tuple(dict.fromkeys(notes)), all_read_as)
+    left_out = tuple(part for dataset in datasets.values() for part in _summarize_dropped_rows(dataset))
+    return ParsedRows(examples, (), left_out, used, tuple(dict.fromkeys(notes)), all_read_as)
 
 
-def _problem(error: UserError, fix: str = "") -> str:
+def _format_problem(error: UserError, fix: str = "") -> str:
     """Format an error with a fix that applies in the app. Its original fix is meant for the command line."""
     return str(UserError(error.what, where=error.where, fix=fix))
 
 
-def _records(source: DataSource, columns: Columns | None, read_as: Mapping[str, ReadAs]) -> formats.Dataset:
+def _read_records(source: DataSource, columns: Columns | None, read_as: Mapping[str, ReadAs]) -> formats.Dataset:
     """Read a file's records, or just prompts if it has no responses. Annotation times and durations are ignored."""
     columns = columns and {field: column for field, column in columns.items() if field not in ("time", "seconds")}
     options: dict[str, Any] = {"on_error": "skip", "columns": columns, "images": "named", "read_as": read_as}
@@ -440,9 +468,11 @@ def _records(source: DataSource, columns: Columns | None, read_as: Mapping[str, 
         return formats.read_prompts(source, **options)
 
 
-def _left_out(data: formats.Dataset) -> Iterator[LeftOut]:
+def _summarize_dropped_rows(data: formats.Dataset) -> Iterator[DroppedRows]:
     for reason, count in data.dropped_by_reason().items():
-        places = tuple(row.where for row in data.dropped if row.reason == reason)[:_PLACES]
+        places = tuple(row.where for row in data.dropped if row.reason == reason)[:_MAX_LOCATIONS]
         # Image problems come with their fix, which can be applied on the same page.
-        message = pictures.why(reason) if reason.endswith("_picture") else formats.REASONS[reason].meaning
-        yield LeftOut(message, count, places)
+        message = (
+            pictures.describe_image_problem(reason) if reason.endswith("_picture") else formats.REASONS[reason].meaning
+        )
+        yield DroppedRows(message, count, places)

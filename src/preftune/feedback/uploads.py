@@ -17,30 +17,30 @@ from typing import IO, Any
 
 from sqlalchemy import Engine
 
-from preftune.data.formats.file_rows import TEXT, WRITTEN
+from preftune.data.formats.file_rows import PROMPT_FILE_SUFFIXES, TEXT_DATA_SUFFIXES
 from preftune.data.formats.files import is_data_name
 from preftune.errors import UserError
-from preftune.feedback.database import project_id
-from preftune.feedback.importers.settings import ENDINGS
-from preftune.feedback.pictures import ENDINGS as ENDINGS_OF_PICTURES
-from preftune.feedback.pictures import FOLDER, as_table
+from preftune.feedback.database import get_project_id
+from preftune.feedback.importers.settings import SETTINGS_SUFFIXES
+from preftune.feedback.pictures import IMAGE_SUFFIXES as ENDINGS_OF_PICTURES
+from preftune.feedback.pictures import IMAGES_FOLDER, build_table_from_image_names
 from preftune.home import cache_home
 from preftune.language import t
-from preftune.text import ENCODINGS, written_in
+from preftune.text import ENCODINGS, detect_file_encoding
 
-LARGEST = 500 * 2**20
+MAX_UPLOAD_BYTES = 500 * 2**20
 """Maximum total size of an upload in bytes."""
-LARGEST_TABLE = 50 * 2**20
+MAX_TABLE_BYTES = 50 * 2**20
 """Maximum size in bytes of a file that is not an image."""
-MOST_UNPACKED = 2 * 2**30
+MAX_UNPACKED_BYTES = 2 * 2**30
 """Maximum unpacked size of a zip archive in bytes."""
-MOST_PICTURES = 2000
+MAX_IMAGES = 2000
 """Maximum number of images in an upload."""
-KEPT = 86400.0
+UPLOAD_TTL_SECONDS = 86400.0
 """Seconds for which an unused upload is kept."""
-_CHOICES = "choices.json"
-_PICTURES = "pictures.json"
-_NOT_IN_NAMES = re.compile(r'[\x00-\x1f/\\:*?"<>|#]+')
+_CHOICES_FILE = "choices.json"
+_IMAGE_NAMES_FILE = "pictures.json"
+_UNSAFE_NAME_CHARACTERS = re.compile(r'[\x00-\x1f/\\:*?"<>|#]+')
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,11 +62,11 @@ class Upload:
     @property
     def pictures(self) -> dict[str, Path]:
         """Its images, keyed by their original names."""
-        file = self.folder / _PICTURES
+        file = self.folder / _IMAGE_NAMES_FILE
         if not file.exists():
             return {}
         names: list[str] = json.loads(file.read_text(encoding="utf-8"))
-        return {name: self.folder / FOLDER / str(number) for number, name in enumerate(names)}
+        return {name: self.folder / IMAGES_FOLDER / str(number) for number, name in enumerate(names)}
 
     @property
     def ready(self) -> Path:
@@ -81,7 +81,7 @@ class Upload:
     @property
     def choices(self) -> dict[str, Any]:
         """The import settings chosen so far."""
-        file = self.folder / _CHOICES
+        file = self.folder / _CHOICES_FILE
         if not file.exists():
             return {}
         choices: dict[str, Any] = json.loads(file.read_text(encoding="utf-8"))
@@ -91,44 +91,46 @@ class Upload:
         """Save the import settings."""
         new = self.folder / f"{secrets.token_hex(4)}.new"
         new.write_text(json.dumps(dict(choices), ensure_ascii=False), encoding="utf-8")
-        new.replace(self.folder / _CHOICES)
+        new.replace(self.folder / _CHOICES_FILE)
 
     def remove(self) -> None:
         """Delete its files."""
         shutil.rmtree(self.folder, ignore_errors=True)
 
 
-def folder_of(engine: Engine) -> Path:
+def get_uploads_folder(engine: Engine) -> Path:
     """Return the folder for a project's uploads: inside its folder, or in the user's cache for PostgreSQL."""
     if engine.url.get_backend_name() == "sqlite":
         return Path(str(engine.url.database)).parent / "uploads"
-    return cache_home() / "uploads" / project_id(engine)
+    return cache_home() / "uploads" / get_project_id(engine)
 
 
-def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mapping[str, Any] | None = None) -> Upload:
+def save_upload(
+    engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mapping[str, Any] | None = None
+) -> Upload:
     """Store uploaded files. Raises UserError, and stores nothing, if a file is empty or of an unsupported type."""
-    remove_old(engine)
-    root = folder_of(engine)
+    remove_expired_uploads(engine)
+    root = get_uploads_folder(engine)
     root.mkdir(mode=0o700, parents=True, exist_ok=True)
     upload = Upload(root / secrets.token_urlsafe(9))
-    for folder in ("files", FOLDER):
+    for folder in ("files", IMAGES_FOLDER):
         (upload.folder / folder).mkdir(parents=True)
     try:
         names = list[str]()
         for name, content in files:
-            members = _unpacked(name, content) if name.lower().endswith(".zip") else [(name, content)]
+            members = _iter_zip_members(name, content) if name.lower().endswith(".zip") else [(name, content)]
             for inner, unpacked in members:
                 if not inner.lower().endswith(ENDINGS_OF_PICTURES):
-                    _store(upload.folder / "files", inner, unpacked)
+                    _store_data_file(upload.folder / "files", inner, unpacked)
                     continue
-                _copy(unpacked, upload.folder / FOLDER / str(len(names)))
+                _copy_to_file(unpacked, upload.folder / IMAGES_FOLDER / str(len(names)))
                 names.append(inner)
-                if len(names) > MOST_PICTURES:
+                if len(names) > MAX_IMAGES:
                     fix = "Add the others later, on the page of the task."
-                    raise UserError(t("there are more than {n} pictures", MOST_PICTURES), where="upload", fix=fix)
-        (upload.folder / _PICTURES).write_text(json.dumps(names, ensure_ascii=False), encoding="utf-8")
+                    raise UserError(t("there are more than {n} pictures", MAX_IMAGES), where="upload", fix=fix)
+        (upload.folder / _IMAGE_NAMES_FILE).write_text(json.dumps(names, ensure_ascii=False), encoding="utf-8")
         if names and not upload.files:
-            table = as_table(names)
+            table = build_table_from_image_names(names)
             if not table:
                 fix = "Add a table with the questions, and the names of the pictures in its columns."
                 raise UserError(
@@ -144,22 +146,22 @@ def keep(engine: Engine, files: Iterable[tuple[str, IO[bytes]]], choices: Mappin
     return upload
 
 
-def _unpacked(name: str, content: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
+def _iter_zip_members(name: str, content: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
     """Yield a zip archive's tables and images with their paths. Raises UserError if it is unreadable or too large."""
     try:
         # Names with the UTF-8 flag are always decoded correctly. The others are read as cp437, so guess their encoding.
         with zipfile.ZipFile(content) as archive:
             names = "\n".join(entry.filename for entry in archive.infolist() if not entry.flag_bits & 0x800)
-        encoding = written_in(io.BytesIO(names.encode("cp437", errors="replace")))
+        encoding = detect_file_encoding(io.BytesIO(names.encode("cp437", errors="replace")))
         with zipfile.ZipFile(content, metadata_encoding=encoding) as archive:
             entries = [
                 entry
                 for entry in archive.infolist()
                 if not entry.is_dir() and not re.search(r"(^|/)(__MACOSX/|\.|~\$)", entry.filename)
             ]
-            if sum(entry.file_size for entry in entries) > MOST_UNPACKED:
+            if sum(entry.file_size for entry in entries) > MAX_UNPACKED_BYTES:
                 raise UserError(
-                    t("more than {n} GB are in {name}", MOST_UNPACKED >> 30, name),
+                    t("more than {n} GB are in {name}", MAX_UNPACKED_BYTES >> 30, name),
                     where="upload",
                     fix="Send it in parts.",
                 )
@@ -182,15 +184,15 @@ def _unpacked(name: str, content: IO[bytes]) -> Iterator[tuple[str, IO[bytes]]]:
         ) from None
 
 
-def _copy(content: IO[bytes], path: Path) -> None:
+def _copy_to_file(content: IO[bytes], path: Path) -> None:
     with path.open("wb") as file:
         shutil.copyfileobj(content, file)
 
 
-def _store(folder: Path, name: str, content: IO[bytes]) -> None:
-    name = _NOT_IN_NAMES.sub(" ", name.replace("\\", "/").rpartition("/")[2]).strip(" .")
+def _store_data_file(folder: Path, name: str, content: IO[bytes]) -> None:
+    name = _UNSAFE_NAME_CHARACTERS.sub(" ", name.replace("\\", "/").rpartition("/")[2]).strip(" .")
     ending = Path(name).suffix.lower()
-    if not (is_data_name(name) or ending in ENDINGS) or ending == ".gz":
+    if not (is_data_name(name) or ending in SETTINGS_SUFFIXES) or ending == ".gz":
         fix = (
             "Upload a table (.xlsx, .csv), JSON lines (.jsonl), the export of another tool, "
             "or a zip with a table and pictures."
@@ -201,12 +203,12 @@ def _store(folder: Path, name: str, content: IO[bytes]) -> None:
     if duplicates:
         stem = f"{stem} ({duplicates + 1})"
     path = folder / f"{stem}{ending}"
-    _copy(content, path)
+    _copy_to_file(content, path)
     if not path.stat().st_size:
         raise UserError(t("the file is empty: {name}", path.name), where="upload")
-    if path.stat().st_size > LARGEST_TABLE:
+    if path.stat().st_size > MAX_TABLE_BYTES:
         raise UserError(
-            t("the table is larger than {n} MB: {name}", LARGEST_TABLE >> 20, path.name),
+            t("the table is larger than {n} MB: {name}", MAX_TABLE_BYTES >> 20, path.name),
             where="upload",
             fix="Send it in parts.",
         )
@@ -214,29 +216,29 @@ def _store(folder: Path, name: str, content: IO[bytes]) -> None:
 
 def open_upload(engine: Engine, token: str) -> Upload | None:
     """Return the upload with this token, or None if it has been used or has expired."""
-    folder = folder_of(engine) / token
-    if re.fullmatch(r"[\w-]+", token) and (folder / _CHOICES).is_file():
+    folder = get_uploads_folder(engine) / token
+    if re.fullmatch(r"[\w-]+", token) and (folder / _CHOICES_FILE).is_file():
         return Upload(folder)
     return None
 
 
-def picture(engine: Engine, name: str) -> bytes | None:
+def load_pending_image(engine: Engine, name: str) -> bytes | None:
     """Return the image with this hash from any pending upload, or None."""
     if not name.isalnum():
         return None
-    return next((file.read_bytes() for file in folder_of(engine).glob(f"*/ready/{name}.webp")), None)
+    return next((file.read_bytes() for file in get_uploads_folder(engine).glob(f"*/ready/{name}.webp")), None)
 
 
-def remove_old(engine: Engine) -> None:
+def remove_expired_uploads(engine: Engine) -> None:
     """Delete the uploads that have not been used for a day."""
-    for folder in folder_of(engine).glob("*"):
-        if folder.stat().st_mtime < time.time() - KEPT:
+    for folder in get_uploads_folder(engine).glob("*"):
+        if folder.stat().st_mtime < time.time() - UPLOAD_TTL_SECONDS:
             Upload(folder).remove()
 
 
-def readable(path: Path, encoding: str) -> Path:
+def transcode_to_utf8(path: Path, encoding: str) -> Path:
     """Return a UTF-8 copy of a text file if the user has chosen its encoding, otherwise the file itself."""
-    if encoding not in ENCODINGS or not path.name.lower().endswith((*TEXT, *WRITTEN)):
+    if encoding not in ENCODINGS or not path.name.lower().endswith((*PROMPT_FILE_SUFFIXES, *TEXT_DATA_SUFFIXES)):
         return path
     copy = path.parent.parent / encoding / path.name
     if not copy.exists():

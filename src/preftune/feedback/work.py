@@ -20,33 +20,51 @@ import numpy as np
 from sqlalchemy import Connection, Engine, Result, Row, exists, func, insert, or_, select, update
 
 from preftune.errors import UserError
-from preftune.feedback.database import exclusive, log
-from preftune.feedback.guidelines import newest
-from preftune.feedback.judgements import ASSIGNED, DECIDED, DISPUTED, IMPORTED, JUDGED, KEPT, PRESENT, UNDO, VERDICT
-from preftune.feedback.kinds import KINDS, Form, ShownItem, are_equal
-from preftune.feedback.new_items import Item, add_task, digest, insert_items
-from preftune.feedback.person_tasks import tasks_of
-from preftune.feedback.queue import LATER, compare_votes, count_late, disputed, drawn, first_waiting, places_left
+from preftune.feedback.database import locked_transaction, log_event
+from preftune.feedback.guidelines import get_current_guideline
+from preftune.feedback.judgements import (
+    ADJUDICATED_ITEMS,
+    ANNOTATED_STATES,
+    ASSIGNMENT_JOIN,
+    DISPUTED,
+    IMPORTED_PREFIXES,
+    IS_NOT_DELETED,
+    KEPT,
+    UNDO_PREFIX,
+    VERDICT,
+)
+from preftune.feedback.kinds import KINDS, Form, ShownItem, compares_identical_responses
+from preftune.feedback.new_items import Item, add_task, hash_item, insert_items
+from preftune.feedback.person_tasks import list_person_tasks
+from preftune.feedback.queue import (
+    POSTPONED,
+    count_free_slots,
+    find_disputed_items,
+    find_next_item,
+    promote_late_annotations,
+    sample_unassigned_item,
+    warm_disagreement_cache,
+)
 from preftune.feedback.schema import assignments, guidelines, items, judgements, persons, responses, tasks
 from preftune.language import t
 
-CHAT = "Chat"
+CHAT_TASK = "Chat"
 """Name of the task that holds the responses of live models."""
-LIVE = "live"
+LIVE_STATE = "live"
 """The state that `submit_annotation` returns for an item of the annotator's live chat."""
-REPORTED = "reported a question"
+ITEM_REPORTED_EVENT = "reported a question"
 """The audit log event for an item that an annotator reported as faulty."""
-LONGEST_COMMENT = 5000
-AGAIN = ("value", "comment", "seconds", "guideline")
+MAX_COMMENT_LENGTH = 5000
+RESTORED_COLUMNS = ("value", "comment", "seconds", "guideline")
 """The columns of an annotation that are restored when an edit is undone."""
-LEASE = 1800.0
+LEASE_SECONDS = 1800.0
 """Seconds for which an item stays reserved for the annotator who opened it."""
-AHEAD = 120.0
+PREFETCH_LEASE_SECONDS = 120.0
 """Seconds for which a prefetched item is reserved. It is short, to free the item soon if the annotator stops."""
 
 
 @dataclass(frozen=True, slots=True)
-class Work:
+class AssignedItem:
     """An item as it is shown to one annotator. It is blind: no field identifies a model."""
 
     assignment: int
@@ -75,27 +93,32 @@ class Work:
 
 def add_live_item(engine: Engine, person: int, secret: bytes, item: Item) -> int:
     """Add a pair of responses generated for this annotator, who alone will label it. Return the assignment's id."""
-    task = add_task(engine, CHAT, "pair")
+    task = add_task(engine, CHAT_TASK, "pair")
     written = time.time()
     item = item._replace(meta={**item.meta, "written": written})
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         insert_items(connection, task, [item])
-        new = connection.scalars(select(items.c.id).where(items.c.task == task, items.c.digest == digest(item))).one()
-        return _hand_out(connection, new, person, secret, state="open", expires=written + LEASE)
+        new = connection.scalars(
+            select(items.c.id).where(items.c.task == task, items.c.digest == hash_item(item))
+        ).one()
+        return _create_assignment(connection, new, person, secret, state="open", expires=written + LEASE_SECONDS)
 
 
-def conversation(engine: Engine, person: int, assignment: int) -> list[Any]:
+def get_conversation_with_winner(engine: Engine, person: int, assignment: int) -> list[Any]:
     """Return the turns of an annotated chat item, followed by the preferred response (the first one for a tie)."""
     with engine.begin() as connection:
-        row = _own(connection, person, assignment)
+        row = _load_assignment(connection, person, assignment)
         turns = connection.scalars(select(items.c.prompt).where(items.c.id == row.item)).one()
-        value, _ = _latest(connection, assignment)
-        if row.name != CHAT or value is None:
+        value, _ = _load_latest_annotation(connection, assignment)
+        if row.name != CHAT_TASK or value is None:
             raise UserError("this conversation cannot go on from here", where="chat")
-        return [*turns, {"role": "assistant", "content": _texts(connection, row.item)[value["winner"] or 0]}]
+        return [
+            *turns,
+            {"role": "assistant", "content": _load_response_texts(connection, row.item)[value["winner"] or 0]},
+        ]
 
 
-def next_work(
+def assign_next_item(
     engine: Engine,
     person: int,
     secret: bytes,
@@ -103,44 +126,50 @@ def next_work(
     now: float | None = None,
     *,
     after: int | None = None,
-) -> Work | None:
+) -> AssignedItem | None:
     """Return an annotator's next item: one that they already have open, otherwise a new one, or None if none is left.
 
     If `after` is the assignment currently on screen, return the item to prefetch, which is only reserved for
     `PREFETCH_LEASE_SECONDS`.
     """
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         if now is None:
             now = time.time()
-        return _next(connection, person, secret, task, now, after)
+        return _assign_next(connection, person, secret, task, now, after)
 
 
-def _next(
+def _assign_next(
     connection: Connection, person: int, secret: bytes, task: int | None, now: float, after: int | None
-) -> Work | None:
+) -> AssignedItem | None:
     is_held = (assignments.c.person == person, assignments.c.state == "open", assignments.c.expires > now)
-    held = select(assignments.c.id).select_from(ASSIGNED).where(*is_held, PRESENT, assignments.c.id != (after or 0))
+    held = (
+        select(assignments.c.id)
+        .select_from(ASSIGNMENT_JOIN)
+        .where(*is_held, IS_NOT_DELETED, assignments.c.id != (after or 0))
+    )
     held = held.order_by(assignments.c.expires.desc())
     if task is not None:
         held = held.where(items.c.task == task)
-    lease = LEASE if after is None else AHEAD
-    assignment = connection.scalar(held.limit(1)) or _reserve(connection, person, secret, task, now, lease)
+    lease = LEASE_SECONDS if after is None else PREFETCH_LEASE_SECONDS
+    assignment = connection.scalar(held.limit(1)) or _reserve_item(connection, person, secret, task, now, lease)
     on_screen = assignment if after is None else after
-    connection.execute(update(assignments).where(assignments.c.id == on_screen, *is_held).values(expires=now + LEASE))
+    connection.execute(
+        update(assignments).where(assignments.c.id == on_screen, *is_held).values(expires=now + LEASE_SECONDS)
+    )
     if assignment is None:
         return None
-    return work_of(connection, assignment)
+    return load_assigned_item(connection, assignment)
 
 
-def _reserve(
+def _reserve_item(
     connection: Connection, person: int, secret: bytes, task: int | None, now: float, lease: float
 ) -> int | None:
     """Reserve an item that still needs annotations: the first one, or a random one if the task is `informative`."""
-    item = first_waiting(connection, person, now, task)
+    item = find_next_item(connection, person, now, task)
     if item is None:
         return None
-    if count_late(connection, items.c.id == item, now) or _deleted_as_equal(connection, item):
-        return _reserve(connection, person, secret, task, now, lease)
+    if promote_late_annotations(connection, items.c.id == item, now) or _delete_if_identical(connection, item):
+        return _reserve_item(connection, person, secret, task, now, lease)
     values: dict[str, Any] = {"state": "open", "expires": now + lease}
     previous = (assignments.c.item == item, assignments.c.person == person)
     renewed = connection.scalar(update(assignments).where(*previous).values(values).returning(assignments.c.id))
@@ -152,32 +181,32 @@ def _reserve(
         select(tasks).join(items).where(items.c.id == item, items.c.gold.is_(None), unassigned)
     ).first()
     if task_row and task_row.options.get("informative"):
-        sampled = drawn(connection, task_row.id)
+        sampled = sample_unassigned_item(connection, task_row.id)
         if sampled is not None:
             item, pool = sampled
-            if _deleted_as_equal(connection, item):
-                return _reserve(connection, person, secret, task, now, lease)
+            if _delete_if_identical(connection, item):
+                return _reserve_item(connection, person, secret, task, now, lease)
             values |= {"chance": 1 / pool, "pool": pool}
-    return _hand_out(connection, item, person, secret, **values)
+    return _create_assignment(connection, item, person, secret, **values)
 
 
-def _hand_out(connection: Connection, item: int, person: int, secret: bytes, **values: Any) -> int:
+def _create_assignment(connection: Connection, item: int, person: int, secret: bytes, **values: Any) -> int:
     """Create an assignment and return its id."""
-    row = {"item": item, "person": person, "shown": screen_order(connection, item, person, secret), **values}
+    row = {"item": item, "person": person, "shown": choose_display_order(connection, item, person, secret), **values}
     return connection.execute(insert(assignments).values(row).returning(assignments.c.id)).scalar_one()
 
 
-def _deleted_as_equal(connection: Connection, item: int) -> bool:
+def _delete_if_identical(connection: Connection, item: int) -> bool:
     """Delete an item if it compares identical responses, and return whether it did. Legacy projects have such items."""
     kind = connection.scalars(select(tasks.c.kind).join(items).where(items.c.id == item)).one()
-    if not are_equal(kind, _texts(connection, item)):
+    if not compares_identical_responses(kind, _load_response_texts(connection, item)):
         return False
     connection.execute(update(items).where(items.c.id == item).values(removed=time.time()))
-    log(connection, None, "deleted an item", {"item": item, "reason": "all answers are equal"})
+    log_event(connection, None, "deleted an item", {"item": item, "reason": "all answers are equal"})
     return True
 
 
-def screen_order(connection: Connection, item: int, person: int, secret: bytes) -> list[int]:
+def choose_display_order(connection: Connection, item: int, person: int, secret: bytes) -> list[int]:
     """Return the response numbers in a random display order, to avoid position bias.
 
     Pairs alternate between annotators, so that each response is shown first equally often.
@@ -193,15 +222,15 @@ def screen_order(connection: Connection, item: int, person: int, secret: bytes) 
     return np.random.default_rng(seed(item, person)).permutation(count).tolist()
 
 
-def work_of(connection: Connection, assignment: int) -> Work:
+def load_assigned_item(connection: Connection, assignment: int) -> AssignedItem:
     """Load an assignment as its annotator sees it."""
     query = select(assignments, items.c.prompt, items.c.task, items.c.meta, tasks.c.kind, tasks.c.options)
-    row = connection.execute(query.select_from(ASSIGNED).where(assignments.c.id == assignment)).one()
-    texts = _texts(connection, row.item)
+    row = connection.execute(query.select_from(ASSIGNMENT_JOIN).where(assignments.c.id == assignment)).one()
+    texts = _load_response_texts(connection, row.item)
     shown = row.shown or range(len(texts))  # imported annotations have no display order
-    guideline = newest(connection, row.task)
-    value, comment = _latest(connection, assignment)
-    return Work(
+    guideline = get_current_guideline(connection, row.task)
+    value, comment = _load_latest_annotation(connection, assignment)
+    return AssignedItem(
         assignment=assignment,
         task=row.task,
         kind=row.kind,
@@ -211,21 +240,21 @@ def work_of(connection: Connection, assignment: int) -> Work:
         options={**KINDS[row.kind].options, **row.options},
         guideline=guideline.text,
         version=guideline.id,
-        judged=row.state in JUDGED,
+        judged=row.state in ANNOTATED_STATES,
         value=value,
         comment=comment,
         cut=tuple(number in row.meta.get("cut", ()) for number in shown),
-        skipped=row.reason not in (None, LATER),
+        skipped=row.reason not in (None, POSTPONED),
     )
 
 
-def _texts(connection: Connection, item: int) -> list[str]:
+def _load_response_texts(connection: Connection, item: int) -> list[str]:
     return list(
         connection.scalars(select(responses.c.text).where(responses.c.item == item).order_by(responses.c.number))
     )
 
 
-def _latest(connection: Connection, assignment: int) -> tuple[Any, str]:
+def _load_latest_annotation(connection: Connection, assignment: int) -> tuple[Any, str]:
     """Return the value and the comment of an assignment's newest annotation."""
     query = select(judgements.c.value, judgements.c.comment).where(
         judgements.c.assignment == assignment, judgements.c.value.is_not(None)
@@ -237,14 +266,14 @@ def _latest(connection: Connection, assignment: int) -> tuple[Any, str]:
     return rows[-1].value, rows[-1].comment or ""
 
 
-def open_again(engine: Engine, person: int, assignment: int) -> Work:
+def reopen_assignment(engine: Engine, person: int, assignment: int) -> AssignedItem:
     """Load one of the annotator's assignments for review or editing. Raises UserError if it is not theirs."""
-    with exclusive(engine) as connection:
-        _own(connection, person, assignment)
-        return work_of(connection, assignment)
+    with locked_transaction(engine) as connection:
+        _load_assignment(connection, person, assignment)
+        return load_assigned_item(connection, assignment)
 
 
-def judge(
+def submit_annotation(
     engine: Engine,
     person: int,
     assignment: int,
@@ -263,13 +292,13 @@ def judge(
 
     Raises UserError if a field is missing or invalid.
     """
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         if now is None:
             now = time.time()
-        return _judge(connection, person, assignment, form, key, seconds, now)
+        return _record_annotation(connection, person, assignment, form, key, seconds, now)
 
 
-def judge_and_go_on(
+def submit_and_assign_next(
     engine: Engine,
     person: int,
     secret: bytes,
@@ -278,26 +307,26 @@ def judge_and_go_on(
     key: str,
     seconds: float | None,
     shown: int | None,
-) -> tuple[str, Work | None]:
+) -> tuple[str, AssignedItem | None]:
     """Run `submit_annotation` and then `assign_next_item`. `shown` is the prefetched assignment now on screen."""
     now = time.time()
-    with exclusive(engine) as connection:  # a single transaction waits for the disk only once
-        state = _judge(connection, person, assignment, form, key, seconds, now)
+    with locked_transaction(engine) as connection:  # a single transaction waits for the disk only once
+        state = _record_annotation(connection, person, assignment, form, key, seconds, now)
         if state not in ("done", "late", KEPT):
             return state, None
-        return state, _next(connection, person, secret, None, now, shown)
+        return state, _assign_next(connection, person, secret, None, now, shown)
 
 
-def _judge(
+def _record_annotation(
     connection: Connection, person: int, assignment: int, form: Form, key: str, seconds: float | None, now: float
 ) -> str:
-    row = _own(connection, person, assignment)
-    texts = _texts(connection, row.item)
+    row = _load_assignment(connection, person, assignment)
+    texts = _load_response_texts(connection, row.item)
     kind = KINDS[row.kind]
     value = kind.read(form, ShownItem({**kind.options, **row.options}, texts, row.shown or range(len(texts))))
     comment = None
     if row.options.get("comments"):
-        comment = form.get("comment", "").strip()[:LONGEST_COMMENT] or None
+        comment = form.get("comment", "").strip()[:MAX_COMMENT_LENGTH] or None
     from_same_page = or_(judgements.c.key == key, judgements.c.key.startswith(f"{key}#", autoescape=True))
     sent = select(judgements.c.value, judgements.c.comment).where(judgements.c.assignment == assignment, from_same_page)
     earlier = connection.execute(sent.order_by(judgements.c.id.desc())).all()
@@ -306,17 +335,17 @@ def _judge(
             return str(row.state)
         key = f"{key}#{len(earlier) + 1}"
     state = row.state
-    if state == DISPUTED and connection.scalar(DECIDED.where(assignments.c.item == row.item)) is not None:
+    if state == DISPUTED and connection.scalar(ADJUDICATED_ITEMS.where(assignments.c.item == row.item)) is not None:
         raise UserError("somebody else has judged this question in the meantime", where="judge")
     if state in (DISPUTED, VERDICT):
         state = VERDICT
-        _set(connection, row, state, now)
+        _set_state(connection, row, state, now)
     elif state not in ("done", "late", KEPT):
-        free_slots = places_left(connection, row.item, now)
+        free_slots = count_free_slots(connection, row.item, now)
         if state == "open" and row.expires > now:
             free_slots += 1  # the slot that this annotator has reserved
         state = "done" if free_slots > 0 else "late"
-        _set(connection, row, state, now)
+        _set_state(connection, row, state, now)
     new = {
         "assignment": assignment,
         "key": key,
@@ -326,49 +355,51 @@ def _judge(
         "guideline": _find_guideline_version(connection, row.task, form.get("guideline", "")),
     }
     connection.execute(insert(judgements).values(created=now, **new))
-    if row.name == CHAT:
+    if row.name == CHAT_TASK:
         first_assignment = connection.scalar(select(func.min(assignments.c.id)).where(assignments.c.item == row.item))
         if first_assignment == row.id:
-            return LIVE
+            return LIVE_STATE
     return state
 
 
 def _find_guideline_version(connection: Connection, task: int, submitted: str) -> int:
     """Return the guideline version that the form names if it is valid for this task, otherwise the current one."""
-    current = newest(connection, task)
+    current = get_current_guideline(connection, task)
     version = int(submitted) if re.fullmatch("[0-9]{1,9}", submitted) else current.id
     query = select(guidelines.c.id).where(guidelines.c.task == current.task, guidelines.c.id == version)
     return connection.scalar(query) or current.id
 
 
-def skip(engine: Engine, person: int, assignment: int, reason: str, report: bool = False) -> None:
+def skip_item(engine: Engine, person: int, assignment: int, reason: str, report: bool = False) -> None:
     """Release an item so that somebody else annotates it. With `report`, also flag it as faulty to the project lead.
 
     Raises UserError if the annotator has already annotated it.
     """
     now = time.time()
-    with exclusive(engine) as connection:
-        row = _own(connection, person, assignment)
-        if row.state in JUDGED:
+    with locked_transaction(engine) as connection:
+        row = _load_assignment(connection, person, assignment)
+        if row.state in ANNOTATED_STATES:
             raise UserError("you have judged this question already", where="skip", fix="Change your vote, or undo it.")
         if row.state != "skipped":
-            _set(connection, row, "skipped", now, reason[:500])
-            count_late(connection, items.c.id == row.item, now)
+            _set_state(connection, row, "skipped", now, reason[:500])
+            promote_late_annotations(connection, items.c.id == row.item, now)
         if report:
-            log(connection, person, REPORTED, {"item": row.item, "reason": reason[:500]})
+            log_event(connection, person, ITEM_REPORTED_EVENT, {"item": row.item, "reason": reason[:500]})
 
 
-def put_off(engine: Engine, person: int, assignment: int) -> None:
+def postpone_item(engine: Engine, person: int, assignment: int) -> None:
     """Postpone an item. It comes back when nothing else is left, unless others have completed it by then."""
     now = time.time()
-    with exclusive(engine) as connection:
-        row = _own(connection, person, assignment)
+    with locked_transaction(engine) as connection:
+        row = _load_assignment(connection, person, assignment)
         if row.state == "open":
-            connection.execute(update(assignments).where(assignments.c.id == row.id).values(expires=now, reason=LATER))
-            count_late(connection, items.c.id == row.item, now)
+            connection.execute(
+                update(assignments).where(assignments.c.id == row.id).values(expires=now, reason=POSTPONED)
+            )
+            promote_late_annotations(connection, items.c.id == row.item, now)
 
 
-class Undone(NamedTuple):
+class UndoResult(NamedTuple):
     """The assignment whose annotation or skip was undone.
 
     Its state is `open` or `DISPUTED`, and the annotator gets the item again. If an edit was undone, the previous
@@ -379,33 +410,33 @@ class Undone(NamedTuple):
     state: str
 
 
-def undo(engine: Engine, person: int, now: float | None = None) -> Undone | None:
+def undo_last_action(engine: Engine, person: int, now: float | None = None) -> UndoResult | None:
     """Undo the annotator's last action. Return None if there is nothing to undo."""
     if now is None:
         now = time.time()
-    with exclusive(engine) as connection:
-        last, before = _last_done(connection, person)
+    with locked_transaction(engine) as connection:
+        last, before = _find_last_action(connection, person)
         if last is None:
             return None
-        row = _own(connection, person, last)
-        if row.state == "skipped" and places_left(connection, row.item, now) <= 0:
+        row = _load_assignment(connection, person, last)
+        if row.state == "skipped" and count_free_slots(connection, row.item, now) <= 0:
             raise UserError("somebody else has judged this question in the meantime", where="undo")
         if row.state != "skipped":
-            undo_row = {"assignment": row.id, "key": f"{UNDO}{row.id}-{now}", "created": now}
+            undo_row = {"assignment": row.id, "key": f"{UNDO_PREFIX}{row.id}-{now}", "created": now}
             if before is not None:
-                undo_row |= {name: before._mapping[name] for name in AGAIN}
+                undo_row |= {name: before._mapping[name] for name in RESTORED_COLUMNS}
             connection.execute(insert(judgements).values(undo_row))
         if before is not None:
-            return Undone(row.id, row.state)
+            return UndoResult(row.id, row.state)
         state = DISPUTED if row.state == VERDICT else "open"
-        _set(connection, row, state, now)
-        connection.execute(update(assignments).where(assignments.c.id == row.id).values(expires=now + LEASE))
-    return Undone(row.id, state)
+        _set_state(connection, row, state, now)
+        connection.execute(update(assignments).where(assignments.c.id == row.id).values(expires=now + LEASE_SECONDS))
+    return UndoResult(row.id, state)
 
 
-def _own(connection: Connection, person: int, assignment: int) -> Row[Any]:
+def _load_assignment(connection: Connection, person: int, assignment: int) -> Row[Any]:
     """Load an assignment with its item and task. Raises UserError if it does not belong to this person."""
-    query = select(assignments, items.c.task, tasks.c.name, tasks.c.kind, tasks.c.options).select_from(ASSIGNED)
+    query = select(assignments, items.c.task, tasks.c.name, tasks.c.kind, tasks.c.options).select_from(ASSIGNMENT_JOIN)
     row = connection.execute(
         query.where(assignments.c.id == assignment, assignments.c.person == person, ~persons.c.disabled)
     ).first()
@@ -414,7 +445,7 @@ def _own(connection: Connection, person: int, assignment: int) -> Row[Any]:
     return row
 
 
-def _set(connection: Connection, row: Row[Any], state: str, now: float, reason: str | None = None) -> None:
+def _set_state(connection: Connection, row: Row[Any], state: str, now: float, reason: str | None = None) -> None:
     """Set an assignment's state and update the item's count. For a finished assignment, `expires` is when it ended."""
     connection.execute(
         update(assignments).where(assignments.c.id == row.id).values(state=state, expires=now, reason=reason)
@@ -426,16 +457,18 @@ def _set(connection: Connection, row: Row[Any], state: str, now: float, reason: 
         connection.execute(update(items).where(items.c.id == row.item).values(done=items.c.done + change))
 
 
-def next_dispute(engine: Engine, person: int, secret: bytes, now: float | None = None) -> tuple[Work | None, int]:
+def assign_next_dispute(
+    engine: Engine, person: int, secret: bytes, now: float | None = None
+) -> tuple[AssignedItem | None, int]:
     """Return an adjudicator's next disputed item (or None) and the number waiting.
 
     Nobody adjudicates an item that they annotated themselves.
     """
     if now is None:
         now = time.time()
-    compare_votes(engine)
-    with exclusive(engine) as connection:
-        waiting = disputed(connection, {task.id for task in tasks_of(connection, person)})
+    warm_disagreement_cache(engine)
+    with locked_transaction(engine) as connection:
+        waiting = find_disputed_items(connection, {task.id for task in list_person_tasks(connection, person)})
         rows = connection.execute(select(assignments).where(assignments.c.person == person))
         assigned = {row.item: row for row in rows}
         by_others = (assignments.c.state == DISPUTED, assignments.c.person != person, assignments.c.expires > now)
@@ -446,15 +479,17 @@ def next_dispute(engine: Engine, person: int, secret: bytes, now: float | None =
             return None, 0
         assignment = next((assigned[item].id for item in available if item in assigned), None)
         if assignment is None:
-            assignment = _hand_out(connection, available[0], person, secret, state=DISPUTED, expires=now + LEASE)
-        return work_of(connection, assignment), len(available)
+            assignment = _create_assignment(
+                connection, available[0], person, secret, state=DISPUTED, expires=now + LEASE_SECONDS
+            )
+        return load_assigned_item(connection, assignment), len(available)
 
 
-def _last_done(connection: Connection, person: int) -> tuple[int | None, Row[Any] | None]:
+def _find_last_action(connection: Connection, person: int) -> tuple[int | None, Row[Any] | None]:
     """Return the assignment of a person's last action that was not undone, and the annotation that it replaced."""
     rows = select(judgements).join(assignments).where(assignments.c.person == person).order_by(judgements.c.id.desc())
-    finished = connection.execute(rows.where(assignments.c.state.in_(JUDGED)))
-    latest = next((row for row in _standing(finished) if not row.key.startswith(IMPORTED)), None)
+    finished = connection.execute(rows.where(assignments.c.state.in_(ANNOTATED_STATES)))
+    latest = next((row for row in _iter_not_undone(finished) if not row.key.startswith(IMPORTED_PREFIXES)), None)
     skips = select(assignments.c.id, assignments.c.expires).where(
         assignments.c.person == person, assignments.c.state == "skipped"
     )
@@ -463,18 +498,18 @@ def _last_done(connection: Connection, person: int) -> tuple[int | None, Row[Any
         return skipped.id, None
     if latest is None:
         return None, None
-    _, *before = _standing(connection.execute(rows.where(assignments.c.id == latest.assignment)))
+    _, *before = _iter_not_undone(connection.execute(rows.where(assignments.c.id == latest.assignment)))
     return latest.assignment, before[0] if before else None
 
 
-def _standing(rows: Result[Any]) -> Iterator[Row[Any]]:
+def _iter_not_undone(rows: Result[Any]) -> Iterator[Row[Any]]:
     """Yield the annotation rows that were not undone. `rows` must be ordered newest first."""
     reopened = set[int]()
     pending_undos = Counter[int]()
     for row in rows:
         if row.assignment in reopened:
             continue
-        if row.key.startswith(UNDO):
+        if row.key.startswith(UNDO_PREFIX):
             if row.value is None:
                 reopened.add(row.assignment)
             else:

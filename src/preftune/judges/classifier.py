@@ -14,20 +14,20 @@ from scipy.special import expit
 from torch import nn
 
 from preftune.data.packing.chat import TokenizedCounts
-from preftune.data.packing.steps import at_ends
+from preftune.data.packing.steps import mask_segment_ends
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.data.reasons import meaning
+from preftune.data.reasons import get_reason_meaning
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.losses.process import over_steps
 from preftune.models import load
 from preftune.models.open import open_reward_model
-from preftune.models.scoring import scoring_of
-from preftune.models.values import response_values, token_values
+from preftune.models.scoring import read_scoring
+from preftune.models.values import compute_response_values, compute_token_values
 
 
-class Classifier:
+class DecoderRewardJudge:
     """A decoder language model with a score head. Responses share their prompt; scores don't depend on batching."""
 
     def __init__(
@@ -42,10 +42,10 @@ class Classifier:
         label: str | None = None,
     ) -> None:
         """`any_length` allows records longer than `max_length`. `label` selects the class of a classifier."""
-        source = load.locate(word)
+        source = load.locate_model(word)
         self.model = open_reward_model(source, compute=compute, device=device, label=label, frozen=True)
         self.tokenizer = load.load_tokenizer(source, system="join")
-        self.fingerprint = load.fingerprint(source)
+        self.fingerprint = load.hash_model_files(source)
         self.max_length = None if any_length else max_length
         self.tokens_per_microbatch = tokens_per_microbatch
 
@@ -63,7 +63,7 @@ class Classifier:
             if readable := self._readable(record):
                 places.append((i, readable))
                 tokenized.append(record.keep(readable))
-        all_values = response_values(self.model, tokenized, self.tokens_per_microbatch)
+        all_values = compute_response_values(self.model, tokenized, self.tokens_per_microbatch)
         for (i, readable), values in zip(places, all_values, strict=True):
             if len(readable) == len(scores[i]):
                 scores[i] = values
@@ -76,14 +76,14 @@ class Classifier:
         """Whether the model accepts images in prompts."""
         return self.tokenizer.images is not None
 
-    def of_texts(self, texts: Sequence[str]) -> list[np.ndarray]:
+    def score_texts(self, texts: Sequence[str]) -> list[np.ndarray]:
         """Score whole conversations that a chat template has already rendered."""
         end = np.array([self.tokenizer.turn_end])
         records = []
         for text in texts:
-            ids = np.asarray(self.tokenizer.encode_text(self.tokenizer.without_end(text)), dtype=np.int64)
+            ids = np.asarray(self.tokenizer.encode_text(self.tokenizer.strip_turn_end(text)), dtype=np.int64)
             records.append(TokenizedRecord("", "", ids, (end,), (True,), np.zeros(1), np.zeros((1, 1))))
-        return [*response_values(self.model, records, self.tokens_per_microbatch)]
+        return [*compute_response_values(self.model, records, self.tokens_per_microbatch)]
 
     def _readable(self, record: TokenizedRecord) -> list[int]:
         """Return the indices of the responses that fit in the context window; all, if `max_length` is enforced."""
@@ -100,14 +100,14 @@ class Classifier:
     def steps(self, examples: Sequence[Example]) -> list[list[np.ndarray]]:
         """Return, for each response, a process reward model's probability that each step is correct."""
         tokenized = self._encode(examples)
-        scores = token_values(self.model, tokenized, self.tokens_per_microbatch)
+        scores = compute_token_values(self.model, tokenized, self.tokens_per_microbatch)
         probabilities = []
         for record, values in zip(tokenized, scores, strict=True):
             step_counts = [record.loss_tokens(n) for n in range(len(record.responses))]
             probabilities.append(np.split(expit(values), np.cumsum(step_counts)[:-1]))
         return probabilities
 
-    def of_solutions(self, steps: Sequence[Sequence[np.ndarray]]) -> list[np.ndarray]:
+    def aggregate_steps(self, steps: Sequence[Sequence[np.ndarray]]) -> list[np.ndarray]:
         """Aggregate the step probabilities from `steps` into one score per solution."""
 
         def aggregate(probabilities: np.ndarray) -> float:
@@ -118,12 +118,12 @@ class Classifier:
 
     def _encode(self, examples: Sequence[Example]) -> list[TokenizedRecord]:
         tokenized = []
-        for example in map(_with_ends, examples):
+        for example in map(_finish_empty_responses, examples):
             counts = TokenizedCounts()
             record = self.tokenizer.encode(example, self.max_length, counts)
             if isinstance(record, str) or counts.truncated:
                 if isinstance(record, str):
-                    why = meaning(record)
+                    why = get_reason_meaning(record)
                 else:
                     why = t("a response is longer than max_length")
                 raise UserError(
@@ -132,12 +132,12 @@ class Classifier:
                     fix="Raise the judge's max_length.",
                 )
             if self.per is not None:
-                record = at_ends(record, example, self.tokenizer.decode, self.per)
+                record = mask_segment_ends(record, example, self.tokenizer.decode, self.per)
             tokenized.append(record)
         return tokenized
 
 
-def _with_ends(example: Example) -> Example:
+def _finish_empty_responses(example: Example) -> Example:
     """Mark empty responses as finished, so that they have an end-of-turn token to score."""
     if all(response.text for response in example.responses):
         return example
@@ -145,7 +145,7 @@ def _with_ends(example: Example) -> Example:
     return replace(example, responses=tuple(responses))
 
 
-class Encoder:
+class EncoderRewardJudge:
     """A bidirectional encoder (cross-encoder) with a score head. Scores don't depend on batching."""
 
     sees_images = False
@@ -170,12 +170,12 @@ class Encoder:
         if self.model._can_set_attn_implementation():
             self.model.set_attn_implementation("sdpa" if self.model._supports_sdpa else "eager")
         _keep_head_in_fp32(self.model)
-        self.scoring = scoring_of(self.model.config, self.model.config.num_labels, source.name)
+        self.scoring = read_scoring(self.model.config, self.model.config.num_labels, source.name)
         self.tokenizer = load.read_tokenizer(source)
-        self.fingerprint = load.fingerprint(source)
+        self.fingerprint = load.hash_model_files(source)
         self.compute = compute
         self.budget = tokens_per_microbatch
-        self.positions = _positions(self.model)
+        self.positions = _count_positions(self.model)
         self.max_length = math.inf if any_length else max_length
         self.any_length = any_length
 
@@ -253,7 +253,7 @@ def _call_in_fp32(forward: Callable[..., Any], states: torch.Tensor, *args: Any,
         return forward(states.float(), *args, **kwargs)
 
 
-def _positions(model: nn.Module) -> float:
+def _count_positions(model: nn.Module) -> float:
     """Return the number of absolute positions of the model, or infinity if it uses relative ones."""
     positions = math.inf
     for name, module in model.named_modules():

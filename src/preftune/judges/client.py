@@ -23,39 +23,49 @@ from preftune.config.judge import EndpointConfig
 from preftune.errors import UserError
 from preftune.judges.completion import (
     FAILED,
-    Next,
+    ErrorAction,
     Reply,
-    accepted_settings,
-    error_inside,
-    judge_error,
-    read_completion,
+    classify_api_error,
+    drop_rejected_setting,
+    lift_choice_error,
+    parse_chat_completion,
 )
 from preftune.language import t
 from preftune.runs.console import progress_console
-from preftune.runs.http import LONGEST_PAUSE, Away, Caller, Slow, TooLong, Unreached, message, parsed, pause
+from preftune.runs.http import (
+    MAX_BACKOFF,
+    ConnectionFailed,
+    HttpClient,
+    RequestFailed,
+    RequestTimedOut,
+    ResponseTooLarge,
+    extract_error_message,
+    parse_json_or_text,
+    retry_delay,
+)
 from preftune.runs.manifest import without_secrets
-from preftune.runs.progress import clock
+from preftune.runs.progress import format_clock
 
-MAX_REPLY = 1 << 22
+MAX_RESPONSE_BYTES = 1 << 22
 """Maximum size of an HTTP response in bytes."""
-TRIAL = 10
+TRIAL_REPLIES = 10
 """If none of this many first replies is usable, the work stops rather than pay for more."""
-LONGEST_REQUEST = 16
+MAX_TIMEOUT_FACTOR = 16
 """The request timeout may grow to this multiple of `timeout`."""
-IN_A_ROW = 3
+MAX_CONSECUTIVE_FAILURES = 3
 """This many consecutive failed requests are blamed on the server rather than on the requests."""
-SAY_EVERY = 10.0
+NOTICE_INTERVAL = 10.0
 """Minimum seconds between two messages about waiting."""
-KEPT = t("Everything so far is saved; repeat the command.")
+PROGRESS_SAVED_HINT = t("Everything so far is saved; repeat the command.")
 
 Turns = Sequence[Mapping[str, Any]]
 """A conversation in the API's format."""
 T = TypeVar("T")
-Results = Generator[tuple[int, T], None, None]
+IndexedResults = Generator[tuple[int, T], None, None]
 """(request index, result) pairs in order of completion."""
 
 
-def address(word: str, where: str, **settings: Any) -> EndpointConfig:
+def parse_endpoint_url(word: str, where: str, **settings: Any) -> EndpointConfig:
     """Parse `https://HOST/v1#MODEL`. With `#MODEL,VARIABLE`, the API key is read from that environment variable."""
     url, _, rest = word.partition("#")
     model, _, variable = rest.partition(",")
@@ -70,17 +80,19 @@ def address(word: str, where: str, **settings: Any) -> EndpointConfig:
         raise UserError(t("not a valid address: {url}", without_secrets(url)), where=where, fix=fix) from None
 
 
-class Trial(Generic[T]):
+class FailFastGuard(Generic[T]):
     """Fails fast with `error(last, count)` if the first `most` results are useless. Holds them until one is useful."""
 
-    def __init__(self, useful: Callable[[T], bool], error: Callable[[T, int], UserError], most: int = TRIAL) -> None:
+    def __init__(
+        self, useful: Callable[[T], bool], error: Callable[[T, int], UserError], most: int = TRIAL_REPLIES
+    ) -> None:
         self._useful = useful
         self._error = error
         self._most = most
         self._useless = 0
         self.passed = False
 
-    def __call__(self, results: Results[T]) -> Results[T]:
+    def __call__(self, results: IndexedResults[T]) -> IndexedResults[T]:
         held: list[tuple[int, T]] = []
         with closing(results):  # otherwise the generator would keep sending paid requests
             for index, result in results:
@@ -109,7 +121,7 @@ class _Failures:
 class _FailedAttempt(NamedTuple):
     """A request that gave no reply: what to do next, the short reason, and the full message."""
 
-    action: Next
+    action: ErrorAction
     why: str
     what: str
     headers: Mapping[str, str]
@@ -137,10 +149,10 @@ class ChatClient:
         """When the last answer arrived; 0 if none has."""
         self._resume = 0.0
         """When a busy server may be asked again."""
-        self._said = -SAY_EVERY
+        self._said = -NOTICE_INTERVAL
         """When the last message about waiting was printed."""
         self._timeout = config.timeout
-        self._caller: Caller | None = None
+        self._caller: HttpClient | None = None
         self._explained: set[str] = set()
         self._failure = ""
 
@@ -151,7 +163,7 @@ class ChatClient:
 
     def replies(
         self, conversations: Sequence[Turns], should_stop: Callable[[], bool] = lambda: False
-    ) -> Results[Reply]:
+    ) -> IndexedResults[Reply]:
         """Yield (index, next turn) for each conversation, in order of completion.
 
         After `should_stop`, no new request is sent, but those in flight are awaited because they are paid for. Raises
@@ -161,7 +173,7 @@ class ChatClient:
             return
         leaving = threading.Event()  # send no new requests
         cancelled = threading.Event()  # don't wait for those in flight either
-        self._caller = self._caller or Caller(self._url, public=True, longest=MAX_REPLY)
+        self._caller = self._caller or HttpClient(self._url, public=True, longest=MAX_RESPONSE_BYTES)
         questions = iter(enumerate(conversations))
         pending: dict[Future[Reply | None], int] = {}
         failures = _Failures()
@@ -172,7 +184,9 @@ class ChatClient:
                         leaving.set()
                     if not leaving.is_set():
                         for index, turns in islice(questions, self.config.parallel - len(pending)):
-                            pending[pool.submit(self._answer, self._caller, turns, leaving, cancelled)] = index
+                            pending[
+                                pool.submit(self._request_with_retries, self._caller, turns, leaving, cancelled)
+                            ] = index
                     if not pending or (failures.error and not self._answered):
                         break
                     for future in wait(pending, 0.2, FIRST_COMPLETED).done:
@@ -186,7 +200,7 @@ class ChatClient:
         if not was_stopped:
             yield from failures.held
 
-    def _collect(self, index: int, future: Future[Reply | None], failures: _Failures) -> Results[Reply]:
+    def _collect(self, index: int, future: Future[Reply | None], failures: _Failures) -> IndexedResults[Reply]:
         """Yield the reply of a finished request after the failures held before it, or record its failure."""
         if future.exception():
             failures.error = failures.error or future.exception()
@@ -196,7 +210,7 @@ class ChatClient:
             return
         if reply.why == FAILED:
             failures.held.append((index, reply))
-            if not failures.error and len(failures.held) == IN_A_ROW:
+            if not failures.error and len(failures.held) == MAX_CONSECUTIVE_FAILURES:
                 failures.error = self._error(self._failure)
             return
         if not failures.error:
@@ -204,36 +218,36 @@ class ChatClient:
         failures.held.clear()
         yield index, reply
 
-    def _answer(
-        self, caller: Caller, turns: Turns, leaving: threading.Event, cancelled: threading.Event
+    def _request_with_retries(
+        self, caller: HttpClient, turns: Turns, leaving: threading.Event, cancelled: threading.Event
     ) -> Reply | None:
         """Request one reply, with retries. Returns None if the work is stopped first."""
         start = time.monotonic()
         failures = pauses = 0
         resume = 0.0
-        while self._rest(resume, leaving):
+        while self._wait_for_server(resume, leaving):
             attempt = self._send_once(caller, turns, cancelled)
             if isinstance(attempt, Reply):
                 return attempt
             if attempt is None:
                 continue
-            if attempt.action is Next.stop:
+            if attempt.action is ErrorAction.stop:
                 raise self._error(attempt.what, attempt.why)
-            if attempt.action is Next.skip:
+            if attempt.action is ErrorAction.skip:
                 self._answered = time.monotonic()
-                self._explain(attempt.why, attempt.what)
+                self._report_incomplete(attempt.why, attempt.what)
                 return Reply("", attempt.why)
-            seconds = pause(attempt.headers, max(failures, pauses))
-            if attempt.action is Next.wait:
+            seconds = retry_delay(attempt.headers, max(failures, pauses))
+            if attempt.action is ErrorAction.wait:
                 pauses += 1
                 resume = time.monotonic() + seconds
                 if resume > max(start, self._answered) + self.config.patience:
                     text = "{what}; it would take {time} or more until it answers again"
-                    raise self._error(t(text, attempt.what, clock(seconds)))
+                    raise self._error(t(text, attempt.what, format_clock(seconds)))
                 self._pause(resume, attempt.why)
                 continue
             failures += 1
-            resume = time.monotonic() + min(seconds, LONGEST_PAUSE)
+            resume = time.monotonic() + min(seconds, MAX_BACKOFF)
             if failures == self.config.attempts:
                 if attempt.server_down:
                     raise self._error(attempt.what)
@@ -241,47 +255,56 @@ class ChatClient:
                 return Reply("", FAILED)
         return None
 
-    def _send_once(self, caller: Caller, turns: Turns, cancelled: threading.Event) -> Reply | _FailedAttempt | None:
+    def _send_once(self, caller: HttpClient, turns: Turns, cancelled: threading.Event) -> Reply | _FailedAttempt | None:
         """Send one request. Returns None if the server rejected a setting, so that it can be sent again without it."""
         settings = self._settings
         timeout = self._timeout
         request = {"model": self.config.model, "messages": list(turns), **settings}
         try:
             status, data, headers = caller.send(
-                self._url, request, timeout=timeout, leaving=cancelled, headers=self._login()
+                self._url, request, timeout=timeout, leaving=cancelled, headers=self._auth_headers()
             )
-        except Unreached as error:
-            if isinstance(error, Slow):  # a reasoning model may need more time
-                self._timeout = min(max(self._timeout, 2 * timeout), LONGEST_REQUEST * self.config.timeout)
-            server_down = isinstance(error, Away)
-            action = Next.wait if server_down and self._answered else Next.again
-            what = t("the {name} does not answer: {error}", self.name, self._clean(str(error)))
+        except RequestFailed as error:
+            if isinstance(error, RequestTimedOut):  # a reasoning model may need more time
+                self._timeout = min(max(self._timeout, 2 * timeout), MAX_TIMEOUT_FACTOR * self.config.timeout)
+            server_down = isinstance(error, ConnectionFailed)
+            action = ErrorAction.wait if server_down and self._answered else ErrorAction.again
+            what = t("the {name} does not answer: {error}", self.name, self._redact_secrets(str(error)))
             return _FailedAttempt(action, "no connection", what, {}, server_down)
-        except TooLong:
-            what = t("the {name}'s answer is longer than {n:,} bytes", self.name, MAX_REPLY)
+        except ResponseTooLarge:
+            what = t("the {name}'s answer is longer than {n:,} bytes", self.name, MAX_RESPONSE_BYTES)
             raise self._error(what, "Check the address.") from None
 
-        answer = error_inside(parsed(data))
+        answer = lift_choice_error(parse_json_or_text(data))
         if status == 200:
-            if reply := read_completion(answer):
+            if reply := parse_chat_completion(answer):
                 self._answered = time.monotonic()
-                self._explain(reply.why)
+                self._report_incomplete(reply.why)
                 return reply
-            status = _status_inside(answer)
+            status = _find_embedded_status(answer)
         if status == 200 and not self._answered:
-            what = t("the {name}'s answer is not a chat completion: {data}", self.name, self._clean(repr(data[:120])))
+            what = t(
+                "the {name}'s answer is not a chat completion: {data}",
+                self.name,
+                self._redact_secrets(repr(data[:120])),
+            )
             raise self._error(what, "Check the address.")
-        if new_settings := accepted_settings(settings, answer):
+        if new_settings := drop_rejected_setting(settings, answer):
             if self._settings is settings:  # unless a concurrent request has already changed them
                 self._settings = new_settings
             return None
-        what = t("the {name} answers with status {status}: {answer}", self.name, status, self._clean(message(answer)))
+        what = t(
+            "the {name} answers with status {status}: {answer}",
+            self.name,
+            status,
+            self._redact_secrets(extract_error_message(answer)),
+        )
         if status == 200:
-            return _FailedAttempt(Next.again, FAILED, what, headers)
-        action, why = judge_error(status, answer, self.config.key_from)
+            return _FailedAttempt(ErrorAction.again, FAILED, what, headers)
+        action, why = classify_api_error(status, answer, self.config.key_from)
         return _FailedAttempt(action, why, what, headers)
 
-    def _rest(self, resume: float, leaving: threading.Event) -> bool:
+    def _wait_for_server(self, resume: float, leaving: threading.Event) -> bool:
         """Wait until the server may be asked. Returns False if the work is stopped first."""
         while True:
             remaining = max(resume, self._resume) - time.monotonic()
@@ -292,12 +315,14 @@ class ChatClient:
         """Suspend all requests until `resume`, and tell the user."""
         self._resume = max(self._resume, resume)
         now = time.monotonic()
-        if now - self._said > SAY_EVERY:
+        if now - self._said > NOTICE_INTERVAL:
             self._said = now
-            duration = clock(max(1.0, resume - now))
-            self._say(t("the {name} is busy ({why}): waiting {time}, then going on", self.name, t(why), duration))
+            duration = format_clock(max(1.0, resume - now))
+            self._print_notice(
+                t("the {name} is busy ({why}): waiting {time}, then going on", self.name, t(why), duration)
+            )
 
-    def _login(self) -> dict[str, str]:
+    def _auth_headers(self) -> dict[str, str]:
         """Return the header with the API key. Credentials in the URL take precedence."""
         key = os.environ.get(self.config.key_from, "").strip()
         if not key or self._address.username:
@@ -310,22 +335,22 @@ class ChatClient:
             )
         return {"authorization": f"Bearer {key}"}
 
-    def _error(self, what: str, fix: str = KEPT) -> UserError:
+    def _error(self, what: str, fix: str = PROGRESS_SAVED_HINT) -> UserError:
         return UserError(what, where=self.shown, fix=fix)
 
-    def _explain(self, why: str, what: str = "") -> None:
+    def _report_incomplete(self, why: str, what: str = "") -> None:
         """Report, once per reason, that a request got no complete answer."""
         if why and why not in self._explained:
             self._explained.add(why)
             line = t("the {name} gave no whole answer to a question: {why}", self.name, t(why))
             if what:
                 line += t(" ({what})", what)
-            self._say(line)
+            self._print_notice(line)
 
-    def _say(self, line: str) -> None:
+    def _print_notice(self, line: str) -> None:
         progress_console().print(line, soft_wrap=True, markup=False, style="yellow")
 
-    def _clean(self, text: str) -> str:
+    def _redact_secrets(self, text: str) -> str:
         """Redact the secrets that a server may echo."""
         for secret in (os.environ.get(self.config.key_from, "").strip(), self._address.password):
             if secret:
@@ -333,7 +358,7 @@ class ChatClient:
         return str(without_secrets(text))
 
 
-def _status_inside(answer: Any) -> int:
+def _find_embedded_status(answer: Any) -> int:
     """Return the error status that some gateways put in the body of a 200 response, or 200 if there is none."""
     error = answer.get("error") if isinstance(answer, Mapping) else None
     if not error:

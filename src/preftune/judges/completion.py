@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any
 
 from preftune.language import listed, t
-from preftune.runs.http import message
+from preftune.runs.http import extract_error_message
 
 # Reasons why a request has no complete answer.
 EMPTY = "empty"
@@ -40,12 +40,12 @@ class Reply:
         return self.why in (CUT, CUT_EARLY)
 
 
-def reasons_of(whys: Iterable[str]) -> str:
+def summarize_incomplete_replies(whys: Iterable[str]) -> str:
     """Count incomplete replies by reason, as in `2 cut at the token limit, 1 empty`."""
     return listed(t("{n} {reason}", n, t(why)) for why, n in Counter(filter(None, whys)).most_common())
 
 
-class Next(Enum):
+class ErrorAction(Enum):
     """What to do after an API error."""
 
     wait = "the server is busy or limits the rate"
@@ -54,36 +54,46 @@ class Next(Enum):
     stop = "no question will be answered"
 
 
-_THOUGHTS = re.compile(
+_REASONING_BLOCK = re.compile(
     r"\s*(?:<(think|thinking|thought|reasoning)>.*?(?:</\1>|\Z)|\[THINK\].*?(?:\[/THINK\]|\Z))", re.DOTALL
 )
-_END_OF_THOUGHTS = re.compile(r"</think(?:ing)?>|\[/THINK\]")
-_WHOLE = (None, "", "stop", "eos", "eos_token", "stop_sequence", "end_turn", "tool_calls", "function_call")
-_LENGTH = ("length", "max_tokens")
+_CLOSING_REASONING_TAG = re.compile(r"</think(?:ing)?>|\[/THINK\]")
+_NORMAL_FINISH_REASONS = (
+    None,
+    "",
+    "stop",
+    "eos",
+    "eos_token",
+    "stop_sequence",
+    "end_turn",
+    "tool_calls",
+    "function_call",
+)
+_LENGTH_FINISH_REASONS = ("length", "max_tokens")
 
 
-def without_thoughts(text: str) -> str:
+def strip_reasoning(text: str) -> str:
     """Return the answer without the reasoning before it. Some chat templates open the reasoning in the prompt.
 
     >>> [without_thoughts(text) for text in ("<think>2?</think> 7", "2? </think>7", "<think>2 or", "7")]
     ['7', '7', '', '7']
     """
-    return text[end_of_thoughts(text) :].strip()
+    return text[find_answer_start(text) :].strip()
 
 
-def end_of_thoughts(text: str) -> int:
+def find_answer_start(text: str) -> int:
     """Return the index at which the answer begins; 0 if there is no reasoning."""
     end = 0
-    while match := _THOUGHTS.match(text, end):
+    while match := _REASONING_BLOCK.match(text, end):
         end = match.end()
     if not end:
-        closing_tag = _END_OF_THOUGHTS.search(text)
+        closing_tag = _CLOSING_REASONING_TAG.search(text)
         if closing_tag:
             return closing_tag.end()
     return end
 
 
-def error_inside(answer: Any) -> Any:
+def lift_choice_error(answer: Any) -> Any:
     """Lift an error that a gateway put into the first choice, when its model failed midway, to the top level."""
     choices = answer.get("choices") if isinstance(answer, Mapping) else None
     if not isinstance(choices, list) or not choices:
@@ -93,7 +103,7 @@ def error_inside(answer: Any) -> Any:
     return answer
 
 
-def read_completion(answer: Any) -> Reply | None:
+def parse_chat_completion(answer: Any) -> Reply | None:
     """Parse a chat completion. Returns None for any other response."""
     if not isinstance(answer, Mapping) or "choices" not in answer:
         return None
@@ -112,14 +122,14 @@ def read_completion(answer: Any) -> Reply | None:
             for part in content
             if isinstance(part, Mapping) and part.get("type") != "thinking"
         )
-    text = without_thoughts(content) if isinstance(content, str) else ""
+    text = strip_reasoning(content) if isinstance(content, str) else ""
     if refusal:
         return Reply(text or str(refusal), REFUSED)
-    if finish in _LENGTH:
+    if finish in _LENGTH_FINISH_REASONS:
         return Reply(text, CUT if text else CUT_EARLY)
     if finish in ("content_filter", "sensitive", "safety", "SAFETY"):
         return Reply(text, FILTERED)
-    if finish not in _WHOLE:
+    if finish not in _NORMAL_FINISH_REASONS:
         return Reply(text, t("ended by {finish!s:.40}", finish))
     return Reply(text, "" if text else EMPTY)
 
@@ -149,35 +159,35 @@ _NO_MODEL = re.compile(
 """Error wordings of OpenAI, Azure, Anthropic, Google, DeepSeek, Moonshot, Alibaba, Zhipu, OpenRouter and vLLM."""
 
 
-def _all_text(answer: Any) -> str:
+def _format_error(answer: Any) -> str:
     """Return an error's code, type, parameter and message as one text."""
     error = answer.get("error", answer) if isinstance(answer, Mapping) else None
     names = []
     if isinstance(error, Mapping):
         names = [str(error[name]) for name in ("code", "type", "param") if error.get(name)]
-    return " ".join([*names, message(answer)])
+    return " ".join([*names, extract_error_message(answer)])
 
 
-def judge_error(status: int, answer: Any, key: str) -> tuple[Next, str]:
+def classify_api_error(status: int, answer: Any, key: str) -> tuple[ErrorAction, str]:
     """Return what to do after an API error, and why (for `stop`: the fix). `key` names the API key's variable."""
-    text = _all_text(answer)
+    text = _format_error(answer)
     if _NO_CREDIT.search(text) or status == 402:
-        return Next.stop, "Add credit to the account. Everything so far is saved; repeat the command then."
+        return ErrorAction.stop, "Add credit to the account. Everything so far is saved; repeat the command then."
     if status in _BUSY:
-        return Next.wait, t("status {status}", status)
+        return ErrorAction.wait, t("status {status}", status)
     if status >= 500 or status in _TRY_AGAIN:
-        return Next.again, FAILED
+        return ErrorAction.again, FAILED
     if status in (400, 403, 422, 451) and _FILTER.search(text):
-        return Next.skip, FILTERED
+        return ErrorAction.skip, FILTERED
     if status == 404 or _NO_MODEL.search(text):
-        return Next.stop, "Check the address and the name of the model."
+        return ErrorAction.stop, "Check the address and the name of the model."
     if status in (401, 403) or (status == 400 and _WRONG_KEY.search(text)):
-        return Next.stop, t("Set {key} to its API key.", key)
+        return ErrorAction.stop, t("Set {key} to its API key.", key)
     if status == 413 or (status in (400, 422) and _LONG.search(text)):
-        return Next.skip, TOO_LONG
+        return ErrorAction.skip, TOO_LONG
     if status in (400, 422):
-        return Next.skip, t("refused with status {status}", status)
-    return Next.stop, "Check the address."
+        return ErrorAction.skip, t("refused with status {status}", status)
+    return ErrorAction.stop, "Check the address."
 
 
 _REFUSED_SETTING = re.compile(
@@ -187,12 +197,12 @@ _REFUSED_SETTING = re.compile(
 )
 
 
-def accepted_settings(settings: Mapping[str, Any], answer: Any) -> dict[str, Any] | None:
+def drop_rejected_setting(settings: Mapping[str, Any], answer: Any) -> dict[str, Any] | None:
     """Return the settings without the one that this error rejects, or None if the error is about something else.
 
     OpenAI's reasoning models take no temperature, and `max_completion_tokens` instead of `max_tokens`.
     """
-    text = _all_text(answer)
+    text = _format_error(answer)
     if not _REFUSED_SETTING.search(text):
         return None
     if "max_tokens" in settings and "max_tokens" in text:

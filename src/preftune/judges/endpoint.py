@@ -10,13 +10,13 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from preftune.config.judge import EndpointConfig
-from preftune.data.formats.tools import readable
-from preftune.data.formats.turns import images_in
-from preftune.data.images import image_part
+from preftune.data.formats.tools import render_turn_text
+from preftune.data.formats.turns import list_prompt_images
+from preftune.data.images import to_openai_image_part
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
-from preftune.judges.client import ChatClient, Trial
-from preftune.judges.completion import FAILED, Reply, without_thoughts
+from preftune.judges.client import ChatClient, FailFastGuard
+from preftune.judges.completion import FAILED, Reply, strip_reasoning
 from preftune.language import t
 from preftune.runs.manifest import without_secrets
 from preftune.sampling.journal import Journal
@@ -26,7 +26,7 @@ _ROLES = {"system": "System", "user": "User", "assistant": "Assistant", "tool": 
 _CHINESE_ROLES = {"system": "系统", "user": "用户", "assistant": "助手", "tool": "工具"}
 
 
-class Verdict(NamedTuple):
+class JudgeVerdict(NamedTuple):
     """The score in a reply, or the reason why there is none."""
 
     reply: str
@@ -34,7 +34,7 @@ class Verdict(NamedTuple):
     why: str = ""
 
 
-class Endpoint:
+class EndpointJudge:
     """Scores responses by prompting a chat model."""
 
     def __init__(self, config: EndpointConfig) -> None:
@@ -49,15 +49,15 @@ class Endpoint:
         """The judge's fingerprint: the settings that its scores depend on."""
         self.unscored: list[str] = []
         """One reason for each request that gave no score."""
-        self._trial = Trial[Reply](lambda reply: self._read(reply).score is not None, self._useless)
-        self._saved: dict[str, Verdict] = {}
+        self._trial = FailFastGuard[Reply](lambda reply: self._read(reply).score is not None, self._useless)
+        self._saved: dict[str, JudgeVerdict] = {}
         self._journal: Journal | None = None
 
     @contextmanager
     def saving(self, journal: Journal) -> Iterator[None]:
         """Save each reply to the journal as it arrives, and reuse those already in it."""
         self._journal = journal
-        verdicts = {line["question"]: Verdict(line["reply"], line["score"], line["why"]) for line in journal.notes}
+        verdicts = {line["question"]: JudgeVerdict(line["reply"], line["score"], line["why"]) for line in journal.notes}
         self._saved = {question: verdict for question, verdict in verdicts.items() if verdict.why != FAILED}
         self._trial.passed = self._trial.passed or any(verdict.score is not None for verdict in self._saved.values())
         self.unscored = [verdict.why for verdict in self._saved.values() if verdict.score is None]
@@ -73,14 +73,14 @@ class Endpoint:
         assert verdicts is not None
         scores = []
         for example in examples:
-            images = images_in(example.prompt)
+            images = list_prompt_images(example.prompt)
             keys = [self._key(self.question(example, response), images) for response in example.responses]
             scores.append([verdicts[key].score for key in keys])
         return scores
 
     def ask(
         self, examples: Sequence[Example], should_stop: Callable[[], bool] = lambda: False
-    ) -> Mapping[str, Verdict] | None:
+    ) -> Mapping[str, JudgeVerdict] | None:
         """Return the verdicts on all responses by question key, or None if `should_stop` interrupted.
 
         Raises `UserError` if none of the first replies holds a score.
@@ -88,11 +88,11 @@ class Endpoint:
         questions = {}
         for example in examples:
             for response in example.responses:
-                question = (self.question(example, response), images_in(example.prompt))
+                question = (self.question(example, response), list_prompt_images(example.prompt))
                 questions[self._key(*question)] = question
         missing = [key for key in questions if key not in self._saved]
         verdicts = {} if self._journal is None else self._saved
-        turns = [[{"role": "user", "content": _with_images(*questions[key])}] for key in missing]
+        turns = [[{"role": "user", "content": _build_content(*questions[key])}] for key in missing]
         for index, reply in self._trial(self.client.replies(turns, should_stop)):
             verdict = self._read(reply)
             verdicts[missing[index]] = verdict
@@ -104,10 +104,10 @@ class Endpoint:
 
     def question(self, example: Example, response: Response) -> str:
         """Fill the instruction with the record's texts. Braces inside these texts are not substituted."""
-        prompt = as_text(example.prompt, chinese=is_chinese(self.config.instruction))
+        prompt = format_transcript(example.prompt, chinese=is_chinese(self.config.instruction))
         values = {
             "prompt": prompt,
-            "response": without_thoughts(response.text),
+            "response": strip_reasoning(response.text),
             "answer": example.reference_answer or "",
         }
         return re.sub(r"\{(prompt|response|answer)\}", lambda match: values[match[1]], self.config.instruction)
@@ -116,13 +116,13 @@ class Endpoint:
         """Return the question's key in the journal."""
         return hashlib.sha256(json.dumps([self.facts, question, *images]).encode()).hexdigest()[:32]
 
-    def _read(self, reply: Reply) -> Verdict:
+    def _read(self, reply: Reply) -> JudgeVerdict:
         if reply.why:
-            return Verdict(reply.text, None, reply.why)
-        score = read_score(reply.text, self.config.lowest, self.config.highest, self.pattern)
+            return JudgeVerdict(reply.text, None, reply.why)
+        score = parse_score(reply.text, self.config.lowest, self.config.highest, self.pattern)
         if score is None:
-            return Verdict(reply.text, None, "no score in the reply")
-        return Verdict(reply.text, score)
+            return JudgeVerdict(reply.text, None, "no score in the reply")
+        return JudgeVerdict(reply.text, score)
 
     def _useless(self, last: Reply, count: int) -> UserError:
         if last.text:
@@ -138,26 +138,26 @@ class Endpoint:
         )
 
 
-def _with_images(question: str, images: Sequence[str]) -> str | list[dict[str, Any]]:
+def _build_content(question: str, images: Sequence[str]) -> str | list[dict[str, Any]]:
     """Return the message content: the images, if any, followed by the question."""
     if not images:
         return question
-    return [*map(image_part, images), {"type": "text", "text": question}]
+    return [*map(to_openai_image_part, images), {"type": "text", "text": question}]
 
 
-def as_text(prompt: str | Sequence[Message], *, chinese: bool = False) -> str:
+def format_transcript(prompt: str | Sequence[Message], *, chinese: bool = False) -> str:
     """Format a conversation as a transcript for the judge, with Chinese role names if `chinese`."""
     if isinstance(prompt, str):
         return prompt
     roles = _CHINESE_ROLES if chinese else _ROLES
     colon = "：" if chinese else ": "
-    return "\n\n".join(f"{roles.get(turn.role, turn.role)}{colon}{readable(turn)}" for turn in prompt)
+    return "\n\n".join(f"{roles.get(turn.role, turn.role)}{colon}{render_turn_text(turn)}" for turn in prompt)
 
 
 _OUT_OF = r"\s*(?:/|out of)\s*(?P<of>\d+(?:\.\d+)?)"
 _NUMBER = r"(?P<score>[-+]?\d+(?:\.\d+)?)"
 _NO_MORE = r"(?![\d.,]*\d|\s*(?:-|–|~|/|to|or)\s*\d)"  # neither half a number nor "7 or 8"
-_FORMS = tuple(
+_SCORE_PATTERNS = tuple(
     re.compile(form, re.IGNORECASE)
     for form in (
         rf"\A[\s\[(]*{_NUMBER}(?:{_OUT_OF})?\s*(?:points?|分)?[\s\]).!。]*\Z",  # the number alone
@@ -168,7 +168,7 @@ _FORMS = tuple(
 )
 
 
-def read_score(reply: str, lowest: float, highest: float, pattern: re.Pattern[str] | None = None) -> float | None:
+def parse_score(reply: str, lowest: float, highest: float, pattern: re.Pattern[str] | None = None) -> float | None:
     """Parse the score in a judge's reply: "7", "[[7]]", "Score: 7", or "7/10" where 10 is `highest`.
 
     Returns None if the reply has none of these forms, several different scores in one form, or a score outside the
@@ -180,7 +180,7 @@ def read_score(reply: str, lowest: float, highest: float, pattern: re.Pattern[st
             candidates = {(match[1] if pattern.groups else match[0], None)}
     else:
         plain = re.sub(r"[*_`\"']+", "", reply)
-        for form in _FORMS:
+        for form in _SCORE_PATTERNS:
             candidates = {(match["score"], match["of"]) for match in form.finditer(plain)}
             if candidates:
                 break

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
 
-from preftune.data.formats.turns import images_in
+from preftune.data.formats.turns import list_prompt_images
 from preftune.data.images import open_image
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
@@ -25,11 +25,11 @@ TOKEN_IDS = "completion_ids"
 """Key of the token ids in a response's `meta`. They are known only in reinforcement learning."""
 DIALOGUE = "dialogue"
 """Key of a multi-turn response's `Dialogue`, as plain data, in its `meta`."""
-_LISTS = {"prompts", "completions", "environments", TOKEN_IDS}
-_ANSWERS = ("answer", "solution", "ground_truth")
-_PLACES = ("reference_answer", "source", "annotator")
+_TRL_PARAMETERS = {"prompts", "completions", "environments", TOKEN_IDS}
+_ANSWER_ALIASES = ("answer", "solution", "ground_truth")
+_RECORD_FIELDS = ("reference_answer", "source", "annotator")
 """Columns that are fields of a record rather than part of its `meta`."""
-_FILLED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+_NAMED_PARAMETER_KINDS = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
 
 
 @dataclass(frozen=True)
@@ -41,14 +41,14 @@ class TrainerState:
     epoch: float = 0.0
 
 
-def takes_lists(function: Callable[..., Any]) -> bool:
+def is_trl_reward_function(function: Callable[..., Any]) -> bool:
     """Return whether a function is TRL-style: it takes `prompts`, `completions`, `completion_ids` or only `**`."""
     parameters = inspect.signature(function).parameters.values()
     only_keywords = [parameter.kind for parameter in parameters] == [inspect.Parameter.VAR_KEYWORD]
-    return only_keywords or any(parameter.name in _LISTS for parameter in parameters)
+    return only_keywords or any(parameter.name in _TRL_PARAMETERS for parameter in parameters)
 
 
-class ListFunction:
+class TrlRewardFunction:
     """A judge that calls a TRL-style reward function once for all responses of the given records."""
 
     def __init__(self, function: Callable[..., Any], name: str, options: Mapping[str, Any]) -> None:
@@ -61,7 +61,7 @@ class ListFunction:
         self.columns: set[str] = set()
         """All columns seen in the data, since a column may be empty in every record of one call."""
         parameters = inspect.signature(function).parameters.values()
-        named = [parameter for parameter in parameters if parameter.kind in _FILLED]
+        named = [parameter for parameter in parameters if parameter.kind in _NAMED_PARAMETER_KINDS]
         self.takes = {parameter.name for parameter in named}
         required = [parameter.name for parameter in named if parameter.default is parameter.empty]
         self.needs = [parameter for parameter in required if parameter not in options]
@@ -77,7 +77,7 @@ class ListFunction:
         try:
             returned = self.function(**arguments)
             if inspect.iscoroutine(returned):
-                returned = _result(returned)
+                returned = _run_coroutine(returned)
             if returned is None:
                 raise UserError(
                     "the reward function returned nothing",
@@ -110,17 +110,17 @@ class ListFunction:
         def log_metric(name: object, value: float) -> None:
             self.logged.append((str(name), float(value)))
 
-        self.columns |= columns_of(examples)
-        known = columns(examples)
+        self.columns |= find_column_names(examples)
+        known = build_column_arguments(examples)
         known |= {name: [None] * len(known["prompts"]) for name in sorted(self.columns - known.keys())}
         known |= {"trainer_state": self.state, "log_metric": log_metric, "log_extra": lambda column, values: None}
         if "images" in self.columns and (self.takes_all or "images" in self.takes):
             known["images"] = []
             for example in examples:
                 for _ in example.responses:
-                    known["images"].append(list(map(open_image, images_in(example.prompt))))
+                    known["images"].append(list(map(open_image, list_prompt_images(example.prompt))))
         if "reference_answer" in known:
-            aliases = {name: known["reference_answer"] for name in _ANSWERS if name in self.takes}
+            aliases = {name: known["reference_answer"] for name in _ANSWER_ALIASES if name in self.takes}
             known = aliases | known
         missing = [name for name in self.needs if name not in known]
         if TOKEN_IDS in missing:
@@ -136,18 +136,18 @@ class ListFunction:
         }
 
 
-def columns_of(examples: Sequence[Example]) -> set[str]:
+def find_column_names(examples: Sequence[Example]) -> set[str]:
     """Return the names of the columns for which these records have values, including `images`."""
     names = {name for example in examples for name in example.meta} - {"prompt", "completion"}
-    for name in _PLACES:
+    for name in _RECORD_FIELDS:
         if any(getattr(example, name) is not None for example in examples):
             names.add(name)
-    if any(images_in(example.prompt) for example in examples):
+    if any(list_prompt_images(example.prompt) for example in examples):
         names.add("images")
     return names
 
 
-def columns(examples: Sequence[Example]) -> dict[str, Any]:
+def build_column_arguments(examples: Sequence[Example]) -> dict[str, Any]:
     """Return a reward function's column arguments, with one value per response.
 
     Values are copied, because a function or environment may mutate them and the run reads the record again.
@@ -155,37 +155,37 @@ def columns(examples: Sequence[Example]) -> dict[str, Any]:
     pairs = [(example, response) for example in examples for response in example.responses]
     arguments: dict[str, Any] = {
         "prompts": [example.plain_prompt for example, _ in pairs],
-        "completions": [_completion(example, response) for example, response in pairs],
+        "completions": [_to_trl_completion(example, response) for example, response in pairs],
     }
     for name in dict.fromkeys(name for example in examples for name in example.meta):
         if name not in ("prompt", "completion"):
             arguments[name] = [deepcopy(example.meta.get(name)) for example, _ in pairs]
-    for name in _PLACES:
+    for name in _RECORD_FIELDS:
         if any(getattr(example, name) is not None for example in examples):
             arguments[name] = [getattr(example, name) for example, _ in pairs]
     if pairs and all(TOKEN_IDS in response.meta for _, response in pairs):
         arguments[TOKEN_IDS] = [list(response.meta[TOKEN_IDS]) for _, response in pairs]
     if pairs and all(DIALOGUE in response.meta for _, response in pairs):
-        arguments["environments"] = [_environment(response.meta[DIALOGUE]) for _, response in pairs]
+        arguments["environments"] = [_snapshot_environment(response.meta[DIALOGUE]) for _, response in pairs]
     return arguments
 
 
-def _environment(dialogue: Mapping[str, Any]) -> SimpleNamespace:
+def _snapshot_environment(dialogue: Mapping[str, Any]) -> SimpleNamespace:
     """Return a snapshot of an environment at the end of its episode, as TRL reward functions read it."""
     return SimpleNamespace(**{"get_reward": lambda: dialogue["reward"], **dialogue["state"]})
 
 
-def row_of(example: Example) -> dict[str, Any]:
+def to_environment_row(example: Example) -> dict[str, Any]:
     """Return one record as the row that an environment gets: `prompt` and the other columns of the data."""
-    known = columns([replace(example, responses=(Response(""),))])
+    known = build_column_arguments([replace(example, responses=(Response(""),))])
     row: dict[str, Any] = {}
     if example.reference_answer is not None:
-        row = dict.fromkeys(_ANSWERS, example.reference_answer)
+        row = dict.fromkeys(_ANSWER_ALIASES, example.reference_answer)
     row["prompt"] = known["prompts"][0]
     return row | {name: values[0] for name, values in known.items() if name not in ("prompts", "completions")}
 
 
-def _completion(example: Example, response: Response) -> str | list[dict[str, Any]]:
+def _to_trl_completion(example: Example, response: Response) -> str | list[dict[str, Any]]:
     if DIALOGUE in response.meta:
         dialogue = response.meta[DIALOGUE]
         results = dialogue.get("lists", {})  # tool results that are lists, as TRL passes them
@@ -199,7 +199,7 @@ def _completion(example: Example, response: Response) -> str | list[dict[str, An
     return [{"role": "assistant", "content": response.text}]
 
 
-def _result(coroutine: Coroutine[Any, Any, Any]) -> Any:
+def _run_coroutine(coroutine: Coroutine[Any, Any, Any]) -> Any:
     """Run an `async` function in a separate thread, because a notebook's thread already has a running event loop."""
     with ThreadPoolExecutor(1) as thread:
         return thread.submit(asyncio.run, coroutine).result()

@@ -12,15 +12,15 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
 
-from preftune.data.facts import open_facts
+from preftune.data.facts import open_retriever
 from preftune.data.formats.order import strict_pairs
 from preftune.data.records import Example
-from preftune.judges.answers.quantities import quantities_in
-from preftune.judges.answers.words import plain_word
-from preftune.judges.completion import without_thoughts
+from preftune.judges.answers.quantities import find_quantities
+from preftune.judges.answers.words import normalize_word
+from preftune.judges.completion import strip_reasoning
 from preftune.language import t
 
-SHOWN = 5
+MAX_CLAIMS_LISTED = 5
 """Number of unsupported claims that the summary lists."""
 _LISTED = re.compile(r"^\s*\d+[.)]\s", re.MULTILINE)
 _NAME = re.compile(
@@ -45,56 +45,56 @@ _PROMISE = re.compile(
 )
 
 
-def statements(text: str) -> Iterator[tuple[str, str]]:
+def extract_claims(text: str) -> Iterator[tuple[str, str]]:
     """Yield every number, name and promise in a text, as (original text, normalised form)."""
     text = _LISTED.sub("\n", text)
-    for quantity in quantities_in(text):
+    for quantity in find_quantities(text):
         if quantity.in_digits or quantity.unit:
             yield text[quantity.start : quantity.end], str(quantity)
     names = [name for name in _NAME.findall(text) if name not in _NO_NAMES]
     is_title = len(names) > 3 and 2 * len(names) > len(text.split())
     if not is_title and len(_GERMAN.findall(text)) < 2:
-        yield from ((name, plain_word(name)) for name in names)
+        yield from ((name, normalize_word(name)) for name in names)
     yield from ((match[0], str(match.lastgroup)) for match in _PROMISE.finditer(text))
 
 
-class KnownTexts:
+class ClaimChecker:
     """The numbers, promises and words of reference texts, against which claims are checked."""
 
     def __init__(self, texts: Iterable[str]) -> None:
         self.said: set[str] = set()
         for text in texts:
-            self.said |= _said(text)
+            self.said |= _extract_known_terms(text)
 
     def invented(self, question: str, answer: str) -> list[str]:
         """Return the distinct claims of an answer that are in neither these texts nor the question.
 
         Reasoning before the answer is ignored.
         """
-        in_question = _said(question)
+        in_question = _extract_known_terms(question)
         unsupported = [
             claim
-            for claim, normalised in statements(without_thoughts(answer))
+            for claim, normalised in extract_claims(strip_reasoning(answer))
             if normalised not in self.said and normalised not in in_question
         ]
         return list(dict.fromkeys(unsupported))
 
 
-def _said(text: str) -> set[str]:
-    words = {plain_word(word) for word in re.findall(r"[\w'-]+", text)}
-    return words | {normalised for _, normalised in statements(text)}
+def _extract_known_terms(text: str) -> set[str]:
+    words = {normalize_word(word) for word in re.findall(r"[\w'-]+", text)}
+    return words | {normalised for _, normalised in extract_claims(text)}
 
 
-def texts_of(example: Example) -> list[str]:
+def collect_trusted_texts(example: Example) -> list[str]:
     """Return a record's trusted texts: its prompt, the responses that are not rejected, and its other columns."""
     rejected = {pair[1] for pair in strict_pairs(example)}
     rejected |= {index for index, response in enumerate(example.responses) if response.label is False}
     accepted = [response.text for index, response in enumerate(example.responses) if index not in rejected]
     columns = [text for text in (example.reference_answer, *example.meta.values()) if isinstance(text, str)]
-    return [question_of(example), *accepted, *columns]
+    return [join_prompt_turns(example), *accepted, *columns]
 
 
-def question_of(example: Example) -> str:
+def join_prompt_turns(example: Example) -> str:
     """Join all turns of a prompt into one text."""
     if isinstance(example.prompt, str):
         return example.prompt
@@ -102,12 +102,12 @@ def question_of(example: Example) -> str:
 
 
 @cache
-def known_documents(folder: Path) -> KnownTexts:
+def load_claim_checker(folder: Path) -> ClaimChecker:
     """Index the documents in a folder for claim checking."""
-    return KnownTexts(map(str, open_facts(folder).passages()))
+    return ClaimChecker(map(str, open_retriever(folder).passages()))
 
 
-def summary(found: Iterable[Sequence[Sequence[str]]], models: Sequence[str]) -> str:
+def summarize_hallucinations(found: Iterable[Sequence[Sequence[str]]], models: Sequence[str]) -> str:
     """Summarise each model's hallucination count, and the last model's most frequent unsupported claims.
 
     `found[question][model]` lists the unsupported claims of that answer.
@@ -118,7 +118,7 @@ def summary(found: Iterable[Sequence[Sequence[str]]], models: Sequence[str]) -> 
         count = sum(bool(answers[side]) for answers in found)
         counts.append(t("{model} in {n} of {all}", model=model, n=count, all=len(found)))
     each = t(", ").join(counts)
-    frequent = Counter(claim.casefold() for answers in found for claim in answers[-1]).most_common(SHOWN)
+    frequent = Counter(claim.casefold() for answers in found for claim in answers[-1]).most_common(MAX_CLAIMS_LISTED)
     named = ""
     if frequent:
         named = t(" (most often: {words})", words=t(", ").join(claim for claim, _ in frequent))

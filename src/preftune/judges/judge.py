@@ -16,17 +16,17 @@ import numpy as np
 import torch
 
 from preftune.config.judge import JudgeConfig, PartConfig
-from preftune.data.formats.turns import images_in
+from preftune.data.formats.turns import list_prompt_images
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.judges.classifier import Classifier, Encoder
-from preftune.judges.completion import reasons_of
-from preftune.judges.endpoint import Endpoint
-from preftune.judges.functions import ListFunction, columns_of
-from preftune.judges.principles.keeps import Keeps, open_principles
+from preftune.judges.classifier import DecoderRewardJudge, EncoderRewardJudge
+from preftune.judges.completion import summarize_incomplete_replies
+from preftune.judges.endpoint import EndpointJudge
+from preftune.judges.functions import TrlRewardFunction, find_column_names
+from preftune.judges.principles.keeps import PrincipleJudge, open_principle_judges
 from preftune.judges.programs import CheckedTests
 from preftune.judges.reward_server import RewardServer
-from preftune.judges.rules import RULES, find, is_rule
+from preftune.judges.rules import RULES, bind_rule, is_rule
 from preftune.language import t
 from preftune.models import load
 from preftune.models.scoring import Scoring
@@ -37,12 +37,12 @@ from preftune.sampling.journal import Journal
 Judge = Callable[[Sequence[Example]], Sequence[Sequence[float | None] | np.ndarray]]
 """Records -> N scores per record. None means that a response cannot be scored; `call_judge` turns it into NaN."""
 
-CHUNK = 32
+SCORING_CHUNK_SIZE = 32
 """Records scored at once. Their scores are lost if the process is killed, but API replies are saved one by one."""
 
 
 @dataclass(frozen=True)
-class Parts:
+class CombinedJudge:
     """Several judges by name, whose scores are combined into one."""
 
     judges: Mapping[str, Judge]
@@ -50,7 +50,7 @@ class Parts:
 
     def each(self, examples: Sequence[Example]) -> list[dict[str, np.ndarray]]:
         """Return each record's scores by part."""
-        part_scores = {name: ask(judge, examples, name) for name, judge in self.judges.items()}
+        part_scores = {name: call_judge(judge, examples, name) for name, judge in self.judges.items()}
         by_record = []
         for index in range(len(examples)):
             by_record.append({name: scores[index] for name, scores in part_scores.items()})
@@ -63,14 +63,14 @@ class Parts:
         combined: np.ndarray = self.scoring.combine(known if self.scoring.heads > 1 else known[..., 0]).numpy()
         required = () if self.scoring.safety is None else self.scoring.attributes
         weights = dict(zip(self.scoring.attributes, self.scoring.weights, strict=False))
-        return np.where(unscorable(part_scores, weights, required), np.nan, combined)
+        return np.where(unscorable_mask(part_scores, weights, required), np.nan, combined)
 
     def __call__(self, examples: Sequence[Example]) -> list[list[float | None]]:
         """Return the combined score of every response."""
-        return [_json(self.combine(part_scores)) for part_scores in self.each(examples)]
+        return [_nan_to_none(self.combine(part_scores)) for part_scores in self.each(examples)]
 
 
-def unscorable(
+def unscorable_mask(
     part_scores: Mapping[str, np.ndarray], weights: Mapping[str, float], needed: Collection[str] = ()
 ) -> np.ndarray:
     """Mark the responses without a combined score: a `needed` part has none, or no other weighted part has one.
@@ -85,13 +85,13 @@ def unscorable(
     return np.any(lacking, axis=0)
 
 
-def _json(scores: np.ndarray) -> list[float | None]:
+def _nan_to_none(scores: np.ndarray) -> list[float | None]:
     """Convert scores for JSON, with None instead of NaN."""
     return [None if math.isnan(score) else score for score in scores.tolist()]
 
 
 @dataclass
-class Opened:
+class LoadedJudge:
     """A loaded judge. `facts` is its fingerprint: all that its scores depend on, to recognise resumable scoring."""
 
     judge: Judge
@@ -101,27 +101,29 @@ class Opened:
     @property
     def unscored(self) -> str:
         """Why API judges gave no score, as in `3 filtered by the provider, 1 empty`."""
-        return reasons_of(why for endpoint in endpoints(self.judge) for why in endpoint.unscored)
+        return summarize_incomplete_replies(
+            why for endpoint in list_endpoint_judges(self.judge) for why in endpoint.unscored
+        )
 
 
-def parts_of(judge: Judge) -> list[Judge]:
+def list_judge_parts(judge: Judge) -> list[Judge]:
     """Return the parts of a combined judge, or a list with the judge itself."""
-    return [*judge.judges.values()] if isinstance(judge, Parts) else [judge]
+    return [*judge.judges.values()] if isinstance(judge, CombinedJudge) else [judge]
 
 
-def functions(judge: Judge) -> list[ListFunction]:
+def list_reward_functions(judge: Judge) -> list[TrlRewardFunction]:
     """Return the TRL-style reward functions among the parts of a judge."""
-    return [part for part in parts_of(judge) if isinstance(part, ListFunction)]
+    return [part for part in list_judge_parts(judge) if isinstance(part, TrlRewardFunction)]
 
 
-def endpoints(judge: Judge) -> list[Endpoint]:
+def list_endpoint_judges(judge: Judge) -> list[EndpointJudge]:
     """Return the API judges among the parts of a judge."""
-    return [part for part in parts_of(judge) if isinstance(part, Endpoint)]
+    return [part for part in list_judge_parts(judge) if isinstance(part, EndpointJudge)]
 
 
 def check_records(judge: Judge, examples: Sequence[Example]) -> None:
     """Raise `UserError` for a record that the judge cannot use, before any response is sampled or scored."""
-    for part in parts_of(judge):
+    for part in list_judge_parts(judge):
         if isinstance(part, CheckedTests):
             part.check(examples)
 
@@ -134,7 +136,7 @@ def open_judge(
     max_length: int = 2048,
     tokens_per_microbatch: int = 4096,
     any_length: bool = False,
-) -> Opened:
+) -> LoadedJudge:
     """Load the judge of a config. Raises `UserError` if a rule or a model cannot be used.
 
     A reward model rejects records longer than `max_length`. Training passes `any_length` to allow them: the reward
@@ -142,8 +144,8 @@ def open_judge(
     """
     sizes = {"max_length": max_length, "tokens_per_microbatch": tokens_per_microbatch, "any_length": any_length}
     if config.principles is not None:
-        return _principles(Path(config.principles), str(config.principles_model), compute)
-    open_part = partial(_part, model_options={"compute": compute, "device": device, **sizes})
+        return _open_principles_judge(Path(config.principles), str(config.principles_model), compute)
+    open_part = partial(_open_single_judge, model_options={"compute": compute, "device": device, **sizes})
     if not config.parts:
         return open_part(config)
     parts = {name: open_part(part) for name, part in config.parts.items()}
@@ -153,41 +155,41 @@ def open_judge(
     scoring = Scoring(tuple(parts), weights, safety=config.safety, threshold=config.safety_threshold)
     facts = {name: part.facts for name, part in parts.items()} | {"scoring": scoring.to_config()}
     notices = [notice for part in parts.values() for notice in part.notices]
-    return Opened(Parts({name: part.judge for name, part in parts.items()}, scoring), facts, notices)
+    return LoadedJudge(CombinedJudge({name: part.judge for name, part in parts.items()}, scoring), facts, notices)
 
 
-def _principles(file: Path, model: str, compute: torch.dtype) -> Opened:
+def _open_principles_judge(file: Path, model: str, compute: torch.dtype) -> LoadedJudge:
     """Load a judge with one part per principle. The score is the mean probability that a response follows them."""
-    judges, facts = open_principles(file, model, "bf16" if compute == torch.bfloat16 else "fp32")
-    return Opened(Parts(judges, Scoring(tuple(judges), (1 / len(judges),) * len(judges))), facts)
+    judges, facts = open_principle_judges(file, model, "bf16" if compute == torch.bfloat16 else "fp32")
+    return LoadedJudge(CombinedJudge(judges, Scoring(tuple(judges), (1 / len(judges),) * len(judges))), facts)
 
 
-def _part(part: PartConfig, model_options: Mapping[str, Any]) -> Opened:
+def _open_single_judge(part: PartConfig, model_options: Mapping[str, Any]) -> LoadedJudge:
     """Load a single judge. `model_options` apply if it is a reward model."""
     if part.endpoint is not None:
-        endpoint = Endpoint(part.endpoint)
-        return Opened(endpoint, endpoint.facts)
+        endpoint = EndpointJudge(part.endpoint)
+        return LoadedJudge(endpoint, endpoint.facts)
     assert part.use is not None
     if "://" in part.use:
         if part.options.keys() - {"template"}:
             raise UserError("a reward server has the option `template` only", where="judge.options")
         server = RewardServer(part.use, **part.options)
-        return Opened(server, server.facts)
+        return LoadedJudge(server, server.facts)
     if is_rule(part.use):
-        rule = find(part.use, part.options)
+        rule = bind_rule(part.use, part.options)
         facts: dict[str, Any] = {"rule": part.use, "options": part.options, "code": rule.code}
         if part.use == "passes_tests":
-            return Opened(CheckedTests(rule.judge, part.options), without_secrets(facts))
-        return Opened(rule.judge, without_secrets(facts))
+            return LoadedJudge(CheckedTests(rule.judge, part.options), without_secrets(facts))
+        return LoadedJudge(rule.judge, without_secrets(facts))
     if part.options:
         raise UserError("`options` are for rules, but this is a model", where=part.use, fix="Remove `options`.")
-    source = load.locate(part.use)
-    model: Encoder | Classifier
-    if load.reads_both_ways(source):
-        model = Encoder(source, label=part.label, **model_options)
+    source = load.locate_model(part.use)
+    model: EncoderRewardJudge | DecoderRewardJudge
+    if load.is_bidirectional_encoder(source):
+        model = EncoderRewardJudge(source, label=part.label, **model_options)
         notices = []
     else:
-        model = Classifier(part.use, label=part.label, **model_options)
+        model = DecoderRewardJudge(part.use, label=part.label, **model_options)
         notices = model.model.backbone.notices
     facts = {
         "model": model.fingerprint,
@@ -196,17 +198,17 @@ def _part(part: PartConfig, model_options: Mapping[str, Any]) -> Opened:
     }
     if part.label:
         facts["label"] = part.label
-    return Opened(model, facts, notices)
+    return LoadedJudge(model, facts, notices)
 
 
-def ask(judge: Judge, examples: Sequence[Example], name: str = "the judge") -> Values:
+def call_judge(judge: Judge, examples: Sequence[Example], name: str = "the judge") -> Values:
     """Call a judge and return one [N] array per record, with NaN for responses that cannot be scored.
 
     Raises `UserError` if the judge fails or returns anything but N finite numbers or None.
     """
     if not getattr(judge, "sees_images", True):
         for example in examples:
-            if images_in(example.prompt):
+            if list_prompt_images(example.prompt):
                 what = t("{name} reads text alone, and the prompts have images", name)
                 fix = "Use a reward model that reads images, a model behind an API, or a function."
                 raise UserError(what, where=example.where, fix=fix)
@@ -241,7 +243,7 @@ def _validate_scores(given: Sequence[float | None] | np.ndarray, example: Exampl
     return scores
 
 
-def score(
+def score_records(
     examples: Sequence[Example],
     judge: Judge,
     journal: Journal,
@@ -258,11 +260,11 @@ def score(
     missing = [i for i in range(len(examples)) if str(i) not in journal.done]
     check_records(judge, [examples[i] for i in missing])
     on_done(len(examples) - len(missing))
-    api_judges = endpoints(judge)
-    for function in functions(judge):
-        function.columns |= columns_of(examples)
-    chunk = max([CHUNK, *(4 * endpoint.config.parallel for endpoint in api_judges)])
-    chunk = min([chunk, *(part.at_once for part in parts_of(judge) if isinstance(part, Keeps))])
+    api_judges = list_endpoint_judges(judge)
+    for function in list_reward_functions(judge):
+        function.columns |= find_column_names(examples)
+    chunk = max([SCORING_CHUNK_SIZE, *(4 * endpoint.config.parallel for endpoint in api_judges)])
+    chunk = min([chunk, *(part.at_once for part in list_judge_parts(judge) if isinstance(part, PrincipleJudge))])
     with ExitStack() as saving:
         for endpoint in api_judges:
             saving.enter_context(endpoint.saving(journal))
@@ -271,40 +273,40 @@ def score(
             records = [examples[i] for i in part]
             if should_stop() or any(endpoint.ask(records, should_stop) is None for endpoint in api_judges):
                 return None
-            _score_part(part, records, judge, journal)
+            _score_chunk(part, records, judge, journal)
             on_done(len(journal.done))
-    return [_with(example, journal.done[str(i)][0], attribute) for i, example in enumerate(examples)]
+    return [_apply_scores(example, journal.done[str(i)][0], attribute) for i, example in enumerate(examples)]
 
 
-def _score_part(indices: Sequence[int], examples: Sequence[Example], judge: Judge, journal: Journal) -> None:
+def _score_chunk(indices: Sequence[int], examples: Sequence[Example], judge: Judge, journal: Journal) -> None:
     """Score records and write them to the journal. If one fails, bisect so that those before it are still saved."""
     try:
         by_part = steps = None
-        if isinstance(judge, Parts):
+        if isinstance(judge, CombinedJudge):
             by_part = judge.each(examples)
             scores: Sequence[np.ndarray] = [judge.combine(part_scores) for part_scores in by_part]
-        elif isinstance(judge, Classifier) and judge.per:
+        elif isinstance(judge, DecoderRewardJudge) and judge.per:
             steps = judge.steps(examples)
-            scores = judge.of_solutions(steps)
+            scores = judge.aggregate_steps(steps)
         else:
-            scores = ask(judge, examples)
+            scores = call_judge(judge, examples)
     except UserError as error:
         if len(examples) == 1 or error.where not in {example.where for example in examples}:
             raise  # the judge itself fails, not one record
         half = len(examples) // 2
-        _score_part(indices[:half], examples[:half], judge, journal)
-        _score_part(indices[half:], examples[half:], judge, journal)
+        _score_chunk(indices[:half], examples[:half], judge, journal)
+        _score_chunk(indices[half:], examples[half:], judge, journal)
         return
     for position, index in enumerate(indices):
-        entry: dict[str, Any] = {"prompt": str(index), "number": 0, "scores": _json(scores[position])}
+        entry: dict[str, Any] = {"prompt": str(index), "number": 0, "scores": _nan_to_none(scores[position])}
         if by_part:
-            entry["parts"] = {name: _json(values) for name, values in by_part[position].items()}
+            entry["parts"] = {name: _nan_to_none(values) for name, values in by_part[position].items()}
         if steps:
             entry["steps"] = [values.tolist() for values in steps[position]]
         journal.add(entry)
 
 
-def _with(example: Example, scored: Mapping[str, Any], attribute: str | None) -> Example:
+def _apply_scores(example: Example, scored: Mapping[str, Any], attribute: str | None) -> Example:
     """Return the record with the scores of a journal entry."""
     responses = []
     for n, (response, value) in enumerate(zip(example.responses, scored["scores"], strict=True)):
@@ -313,11 +315,11 @@ def _with(example: Example, scored: Mapping[str, Any], attribute: str | None) ->
             meta["scores"] = {name: values[n] for name, values in scored["parts"].items()}
         if "steps" in scored:
             meta["step_scores"] = scored["steps"][n]
-        responses.append(replace(response, score=_merged(response.score, attribute, value), meta=meta))
+        responses.append(replace(response, score=_merge_score(response.score, attribute, value), meta=meta))
     return replace(example, responses=tuple(responses))
 
 
-def _merged(score: object, attribute: str | None, value: float | None) -> float | dict[str, float] | None:
+def _merge_score(score: object, attribute: str | None, value: float | None) -> float | dict[str, float] | None:
     """Return the new score, or all scores by attribute. Returns None if there is no score."""
     if attribute is None:
         return value
@@ -332,7 +334,7 @@ def _merged(score: object, attribute: str | None, value: float | None) -> float 
     return scores or None
 
 
-def without_score(examples: Sequence[Example], attribute: str | None = None) -> int:
+def count_unscored(examples: Sequence[Example], attribute: str | None = None) -> int:
     """Count the responses without a score, or without a score for this attribute."""
     count = 0
     for example in examples:
@@ -345,7 +347,7 @@ def without_score(examples: Sequence[Example], attribute: str | None = None) -> 
     return count
 
 
-def inputs(facts: Mapping[str, Any], name: str) -> dict[str, str]:
+def get_judge_input_hashes(facts: Mapping[str, Any], name: str) -> dict[str, str]:
     """Return the hashes of a judge's weights or custom code, which must match when a run is resumed.
 
     The keys are settings such as `judge.use` or `judge.parts.a.use`.
@@ -362,15 +364,15 @@ def inputs(facts: Mapping[str, Any], name: str) -> dict[str, str]:
     hashes: dict[str, str] = {}
     for part, part_facts in facts.items():
         if part != "scoring" and isinstance(part_facts, Mapping):
-            hashes |= inputs(part_facts, f"{name}.parts.{part}")
+            hashes |= get_judge_input_hashes(part_facts, f"{name}.parts.{part}")
     return hashes
 
 
-def header(examples: Sequence[Example], opened: Opened) -> dict[str, Any]:
+def build_score_journal_header(examples: Sequence[Example], opened: LoadedJudge) -> dict[str, Any]:
     """Return the first line of a score journal, which identifies the records and the judge."""
     texts = []
     for example in examples:
-        texts.append([_prompt(example), [response.text for response in example.responses]])
+        texts.append([_prompt_to_json(example), [response.text for response in example.responses]])
     facts = {"scores": 1, "records": _hash_json(texts), "judge": json.loads(json.dumps(opened.facts))}
     if any("rule" in part for part in (opened.facts, *opened.facts.values()) if isinstance(part, Mapping)):
         # Rules also read reference answers and other columns.
@@ -382,7 +384,7 @@ def _hash_json(value: Any) -> str:
     return hashlib.sha256(json.dumps(value, ensure_ascii=True, default=str).encode()).hexdigest()
 
 
-def _prompt(example: Example) -> Any:
+def _prompt_to_json(example: Example) -> Any:
     if isinstance(example.prompt, str):
         return example.prompt
     return [[turn.role, turn.content] for turn in example.prompt]

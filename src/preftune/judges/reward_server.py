@@ -14,23 +14,30 @@ from itertools import chain, groupby
 from typing import Any
 from urllib.parse import urlsplit
 
-from preftune.data.formats.own import own_row
+from preftune.data.formats.own import to_native_row
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.endpoint import as_text
+from preftune.judges.endpoint import format_transcript
 from preftune.language import t
 from preftune.models import load
-from preftune.runs.http import LONGEST_PAUSE, Caller, Unreached, message, parsed, pause
+from preftune.runs.http import (
+    MAX_BACKOFF,
+    HttpClient,
+    RequestFailed,
+    extract_error_message,
+    parse_json_or_text,
+    retry_delay,
+)
 from preftune.runs.manifest import without_secrets
 
 ATTEMPTS = 5
 TIMEOUT = 180.0
 """Seconds per request."""
-TEXTS = 32
+TEXTS_PER_REQUEST = 32
 """Texts per request. A server may score them in one batch, which must fit in its GPU memory."""
-AT_ONCE = 4
+MAX_CONCURRENT_REQUESTS = 4
 """Concurrent requests."""
-BUSY = (408, 429)
+RETRY_STATUSES = (408, 429)
 """Statuses below 500 that are worth a retry."""
 
 
@@ -43,31 +50,31 @@ class RewardServer:
         self.url = url
         self.shown = str(without_secrets(url))
         self.facts = {"server": self.shown, "template": template}
-        self._caller = Caller(url, public=True)
-        self._tokenizer = None if template is None else load.read_tokenizer(load.locate(template))
+        self._caller = HttpClient(url, public=True)
+        self._tokenizer = None if template is None else load.read_tokenizer(load.locate_model(template))
 
     def __call__(self, examples: Sequence[Example]) -> list[list[float | None]]:
         """Score all responses of the records, with None where the server gives no reward."""
         pairs = [(example, response) for example in examples for response in example.responses]
-        batches = [pairs[start : start + TEXTS] for start in range(0, len(pairs), TEXTS)]
-        with ThreadPoolExecutor(AT_ONCE, "rewards") as pool:
-            rewards = chain.from_iterable(pool.map(self._rewards, batches))
+        batches = [pairs[start : start + TEXTS_PER_REQUEST] for start in range(0, len(pairs), TEXTS_PER_REQUEST)]
+        with ThreadPoolExecutor(MAX_CONCURRENT_REQUESTS, "rewards") as pool:
+            rewards = chain.from_iterable(pool.map(self._request_rewards, batches))
         return [[next(rewards) for _ in example.responses] for example in examples]
 
-    def _texts(self, example: Example, response: Response) -> tuple[str, str]:
+    def _render_query(self, example: Example, response: Response) -> tuple[str, str]:
         """Return the rendered prompt, and the prompt with the response."""
-        turns = _turns(example, response)
+        turns = _to_messages(example, response)
         if self._tokenizer is not None:
             write = self._tokenizer.apply_chat_template
             return write(turns[:-1], tokenize=False, add_generation_prompt=True), write(turns, tokenize=False)
         if len(turns) == 2:
             prompt = turns[0]["content"]
         else:
-            prompt = f"{as_text(example.prompt)}\n\nAssistant: "
+            prompt = f"{format_transcript(example.prompt)}\n\nAssistant: "
         return prompt, prompt + response.text
 
     def _build_request(self, pairs: Sequence[tuple[Example, Response]]) -> dict[str, Any]:
-        prompts, queries = zip(*(self._texts(example, response) for example, response in pairs), strict=True)
+        prompts, queries = zip(*(self._render_query(example, response) for example, response in pairs), strict=True)
         route = urlsplit(self.url).path.rstrip("/").rpartition("/")[2]
         if route == "predict":
             # The default truncates on the right: after a long prompt, all responses would be lost and get one score.
@@ -80,7 +87,7 @@ class RewardServer:
             return request
         records = []
         for example, group in groupby(pairs, key=lambda pair: pair[0]):
-            records.append(own_row(_shown(example, [response for _, response in group])))
+            records.append(to_native_row(_strip_annotations(example, [response for _, response in group])))
         labels = [example.reference_answer or "" for example, _ in pairs]
         return {
             "query": queries,
@@ -92,12 +99,14 @@ class RewardServer:
             "records": records,  # for `preftune serve`, which has the template
         }
 
-    def _rewards(self, pairs: Sequence[tuple[Example, Response]]) -> list[float | None]:
-        status, answer = self._answer(self._build_request(pairs))
-        rewards = _rewards_in(answer)
+    def _request_rewards(self, pairs: Sequence[tuple[Example, Response]]) -> list[float | None]:
+        status, answer = self._post_with_retries(self._build_request(pairs))
+        rewards = _extract_rewards(answer)
         if status != 200 or not isinstance(rewards, list):
             what = t(
-                "the reward server answers with status {status}: {answer}", status, without_secrets(message(answer))
+                "the reward server answers with status {status}: {answer}",
+                status,
+                without_secrets(extract_error_message(answer)),
             )
             raise UserError(what, where=self.shown, fix='It must answer {"query": [...]} with {"rewards": [...]}.')
         if len(rewards) != len(pairs):
@@ -113,25 +122,27 @@ class RewardServer:
             scores.append(reward)
         return scores
 
-    def _answer(self, question: Mapping[str, Any]) -> tuple[int, Any]:
+    def _post_with_retries(self, question: Mapping[str, Any]) -> tuple[int, Any]:
         """Send a request and return the status and parsed body. An unreachable or busy server is retried."""
         failure = ""
         headers: Mapping[str, str] = {}
         for attempt in range(ATTEMPTS):
-            time.sleep(min(pause(headers, attempt), LONGEST_PAUSE) if attempt else 0)
+            time.sleep(min(retry_delay(headers, attempt), MAX_BACKOFF) if attempt else 0)
             try:
                 status, data, headers = self._caller.send(self.url, question, timeout=TIMEOUT)
-            except Unreached as error:
+            except RequestFailed as error:
                 failure = str(without_secrets(str(error)))
                 continue
-            if status < 500 and status not in BUSY:
-                return status, parsed(data)
-            failure = t("status {status}: {answer}", status, without_secrets(message(parsed(data))))
+            if status < 500 and status not in RETRY_STATUSES:
+                return status, parse_json_or_text(data)
+            failure = t(
+                "status {status}: {answer}", status, without_secrets(extract_error_message(parse_json_or_text(data)))
+            )
         fix = "Start it, or check the address. Everything so far is saved; repeat the command."
         raise UserError(t("the reward server does not answer: {error}", failure), where=self.shown, fix=fix)
 
 
-def _rewards_in(answer: Any) -> Any:
+def _extract_rewards(answer: Any) -> Any:
     """Extract the rewards from a response in any supported format, or return None."""
     match answer:
         case {"error_code": int(code)} if code:
@@ -145,13 +156,13 @@ def _rewards_in(answer: Any) -> Any:
     return None
 
 
-def _shown(example: Example, responses: Sequence[Response]) -> Example:
+def _strip_annotations(example: Example, responses: Sequence[Response]) -> Example:
     """Return the part of a record that a judge may see, without annotations."""
     plain = tuple(Response(response.text, finished=response.finished, extra=response.extra) for response in responses)
     return Example(example.prompt, plain, reference_answer=example.reference_answer, tools=example.tools)
 
 
-def _turns(example: Example, response: Response) -> list[dict[str, str]]:
+def _to_messages(example: Example, response: Response) -> list[dict[str, str]]:
     """Return the prompt and response as chat messages."""
     prompt = example.plain_prompt
     if isinstance(prompt, str):

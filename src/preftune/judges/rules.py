@@ -13,16 +13,16 @@ from pathlib import Path
 from typing import Any
 
 from preftune import text
-from preftune.config.choices import is_code
+from preftune.config.choices import is_code_reference
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.judges.answers import final_answer
-from preftune.judges.completion import without_thoughts
-from preftune.judges.functions import DIALOGUE, ListFunction, takes_lists
-from preftune.judges.invented import KnownTexts, known_documents, texts_of
+from preftune.judges.completion import strip_reasoning
+from preftune.judges.functions import DIALOGUE, TrlRewardFunction, is_trl_reward_function
+from preftune.judges.invented import ClaimChecker, collect_trusted_texts, load_claim_checker
 from preftune.judges.programs import passes_tests
 from preftune.language import t
-from preftune.runs.own_code import code_hash, load
+from preftune.runs.own_code import hash_custom_code, load_custom_object
 
 Rule = Callable[..., Any]
 """rule(example, response, **options) -> score, or None if it cannot be scored; or a TRL-style reward function."""
@@ -30,7 +30,7 @@ Rule = Callable[..., Any]
 
 def length(example: Example, response: Response, *, least: int = 0, most: int | None = None) -> float:
     """Count the words of the answer, without reasoning. With `least` or `most`: 1 within these bounds, else 0."""
-    words = text.length(without_thoughts(response.text))
+    words = text.count_words(strip_reasoning(response.text))
     if not least and most is None:
         return float(words)
     return float(least <= words and (most is None or words <= most))
@@ -48,7 +48,7 @@ def finished(example: Example, response: Response) -> float:
 
 def json_object(example: Example, response: Response) -> float:
     """Return 1 if the answer, without reasoning, is one JSON object, alone or in a code fence, else 0."""
-    answer = without_thoughts(response.text)
+    answer = strip_reasoning(response.text)
     fenced = re.fullmatch(r"```(?:json)?\s*\n(.*)\n```", answer, re.DOTALL)
     try:
         return float(isinstance(json.loads(fenced[1] if fenced else answer), dict))
@@ -58,8 +58,8 @@ def json_object(example: Example, response: Response) -> float:
 
 def invents(example: Example, response: Response, *, documents: str | None = None) -> float:
     """Penalise hallucination: -1 per number, name or promise in neither the record nor the `documents` folder."""
-    known = known_documents(Path(documents)) if documents else KnownTexts(())
-    record = "\n".join(texts_of(replace(example, responses=())))
+    known = load_claim_checker(Path(documents)) if documents else ClaimChecker(())
+    record = "\n".join(collect_trusted_texts(replace(example, responses=())))
     return -float(len(known.invented(record, response.text)))
 
 
@@ -81,10 +81,10 @@ RULES: Mapping[str, Rule] = {rule.__name__: rule for rule in _BUILT_IN}
 
 def is_rule(word: str) -> bool:
     """Return whether the name refers to a rule. An existing folder or a Hub id refers to a model."""
-    return (word in RULES and not Path(word).exists()) or is_code(word)
+    return (word in RULES and not Path(word).exists()) or is_code_reference(word)
 
 
-def only_scores(word: str) -> bool:
+def is_non_model_judge(word: str) -> bool:
     """Return whether the name refers to a judge that is not a model: a rule, a judge's .yaml, or a reward server."""
     return word.endswith((".yaml", ".yml")) or is_rule(word) or ("://" in word and "#" not in word)
 
@@ -97,11 +97,11 @@ class BoundRule:
     code: str
 
 
-def find(word: str, options: Mapping[str, Any]) -> BoundRule:
+def bind_rule(word: str, options: Mapping[str, Any]) -> BoundRule:
     """Look up a rule and bind its options. Raises `UserError` if it does not exist or does not take them."""
-    rule = RULES[word] if word in RULES else own(word)
-    if takes_lists(rule):
-        return BoundRule(ListFunction(rule, word, options), code_hash(rule, word))
+    rule = RULES[word] if word in RULES else load_custom_rule(word)
+    if is_trl_reward_function(rule):
+        return BoundRule(TrlRewardFunction(rule, word, options), hash_custom_code(rule, word))
     try:
         inspect.signature(rule).bind(None, None, **options)
     except TypeError as error:
@@ -112,10 +112,10 @@ def find(word: str, options: Mapping[str, Any]) -> BoundRule:
             "it gets the judge's `options` by name."
         )
         raise UserError(what, where=word, fix=fix) from None
-    return BoundRule(partial(_one_by_one, partial(rule, **options), word), code_hash(rule, word))
+    return BoundRule(partial(_score_each_response, partial(rule, **options), word), hash_custom_code(rule, word))
 
 
-def _one_by_one(rule: Rule, name: str, examples: Sequence[Example]) -> list[list[float | None]]:
+def _score_each_response(rule: Rule, name: str, examples: Sequence[Example]) -> list[list[float | None]]:
     def score(example: Example, number: int, response: Response) -> float | None:
         try:
             # The rule gets a copy: it may mutate a column, and the run reads the record again.
@@ -133,9 +133,9 @@ def _one_by_one(rule: Rule, name: str, examples: Sequence[Example]) -> list[list
     return scores
 
 
-def own(word: str) -> Rule:
+def load_custom_rule(word: str) -> Rule:
     """Load a custom rule from `module:function` or `file.py:function`."""
-    rule: Rule = load(word, "function")
+    rule: Rule = load_custom_object(word, "function")
     if not callable(rule):
         raise UserError("this is no function", where=word, fix="Write the judge as module:function.")
     return rule

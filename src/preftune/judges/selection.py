@@ -13,7 +13,7 @@ from scipy.special import gammaln
 
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.judges.answers import equal_answers
+from preftune.judges.answers import cluster_equal_answers
 from preftune.language import t
 
 Chooser = Callable[[Example, np.ndarray], Sequence[int]]
@@ -21,7 +21,7 @@ Chooser = Callable[[Example, np.ndarray], Sequence[int]]
 
 
 @dataclass(frozen=True)
-class Selected:
+class SelectionResult:
     """The records made by a selection. `prompts_without` counts the prompts that kept no response."""
 
     examples: list[Example]
@@ -33,14 +33,14 @@ class Selected:
     unscored: int = 0
     """Responses without a score; they are never kept."""
 
-    def among(self, later: Selected) -> Selected:
+    def among(self, later: SelectionResult) -> SelectionResult:
         """Compose this selection with `later`, a selection from its records."""
-        return Selected(
+        return SelectionResult(
             later.examples, self.before, later.after, self.prompts_without + later.prompts_without, self.unscored
         )
 
 
-def finished(examples: Sequence[Example]) -> list[Example]:
+def drop_unfinished(examples: Sequence[Example]) -> list[Example]:
     """Remove the responses that a length limit truncated."""
     kept = []
     for example in examples:
@@ -49,7 +49,7 @@ def finished(examples: Sequence[Example]) -> list[Example]:
     return kept
 
 
-def scores_of(example: Example, by: str | None) -> np.ndarray:
+def get_response_scores(example: Example, by: str | None) -> np.ndarray:
     """Return the [N] scores of the responses, NaN where missing. `by` names the attribute if scores are mappings.
 
     Raises `UserError` for a score that is not finite, and for scores by attribute without `by`.
@@ -69,12 +69,12 @@ def scores_of(example: Example, by: str | None) -> np.ndarray:
     return np.array(scores)
 
 
-def with_scores(examples: Sequence[Example], by: str | None = None) -> tuple[list[Example], int]:
+def drop_unscored(examples: Sequence[Example], by: str | None = None) -> tuple[list[Example], int]:
     """Remove the responses without a score, and also return their number. Raises `UserError` if none has a score."""
     kept = []
     unscored = 0
     for example in examples:
-        has_score = ~np.isnan(scores_of(example, by))
+        has_score = ~np.isnan(get_response_scores(example, by))
         unscored += int((~has_score).sum())
         if has_score.all():
             kept.append(example)
@@ -86,12 +86,12 @@ def with_scores(examples: Sequence[Example], by: str | None = None) -> tuple[lis
     return kept, unscored
 
 
-def choose(examples: Sequence[Example], chooser: Chooser, by: str | None = None) -> Selected:
+def select_responses(examples: Sequence[Example], chooser: Chooser, by: str | None = None) -> SelectionResult:
     """Keep the responses that `chooser` selects in each record. Records that keep none are dropped."""
     kept, before, after = [], [], []
-    known, unscored = with_scores(examples, by)
+    known, unscored = drop_unscored(examples, by)
     for example in known:
-        scores = scores_of(example, by)
+        scores = get_response_scores(example, by)
         chosen = list(chooser(example, scores))
         before.append(scores)
         after.append(scores[chosen])
@@ -99,25 +99,27 @@ def choose(examples: Sequence[Example], chooser: Chooser, by: str | None = None)
             # Ranks among all responses mean nothing among those that remain.
             responses = tuple(replace(example.responses[i], rank=None) for i in chosen)
             kept.append(replace(example, responses=responses, comparisons=()))
-    return Selected(kept, _flat(before), _flat(after), len(examples) - len(kept), unscored)
+    return SelectionResult(kept, _concatenate(before), _concatenate(after), len(examples) - len(kept), unscored)
 
 
-def best(example: Example, scores: np.ndarray) -> Sequence[int]:
+def choose_best(example: Example, scores: np.ndarray) -> Sequence[int]:
     """Choose the best response (Best-of-N); the first one in a tie."""
     return [int(scores.argmax())] if len(scores) else []
 
 
-def top(count: int) -> Chooser:
+def make_top_k_chooser(count: int) -> Chooser:
     """Return a chooser of the `count` best responses of each prompt."""
     return lambda example, scores: np.argsort(-scores, kind="stable")[:count].tolist()
 
 
-def threshold(least: float) -> Chooser:
+def make_threshold_chooser(least: float) -> Chooser:
     """Return a chooser of every response with a score of at least `least`."""
     return lambda example, scores: np.flatnonzero(scores >= least).tolist()
 
 
-def vote(examples: Sequence[Example], *, weighted: bool = False, by: str | None = None) -> Selected:
+def select_by_majority_vote(
+    examples: Sequence[Example], *, weighted: bool = False, by: str | None = None
+) -> SelectionResult:
     """Majority voting (self-consistency): keep one response per prompt whose final answer has the most votes.
 
     Each response has one vote, or with `weighted` its score. Of several responses with the winning answer, the one with
@@ -127,17 +129,17 @@ def vote(examples: Sequence[Example], *, weighted: bool = False, by: str | None 
     known = list(examples)
     unscored = 0
     if weighted:
-        known, unscored = with_scores(examples, by)
+        known, unscored = drop_unscored(examples, by)
     kept, before, after = [], [], []
     for example in known:
-        scores = scores_of(example, by) if weighted else np.ones(len(example.responses))
+        scores = get_response_scores(example, by) if weighted else np.ones(len(example.responses))
         if weighted and (scores < 0).any():
             raise UserError(
                 "a vote cannot have a negative weight",
                 where=example.where,
                 fix="Use scores from 0 to 1, or leave --weighted out.",
             )
-        answers = equal_answers([response.text for response in example.responses], example.question)
+        answers = cluster_equal_answers([response.text for response in example.responses], example.question)
         votes: dict[int, float] = {}
         for answer, weight in zip(answers, scores.tolist(), strict=True):
             if answer is not None:
@@ -150,13 +152,13 @@ def vote(examples: Sequence[Example], *, weighted: bool = False, by: str | None 
             index = max(supporters, key=lambda i: (scores[i], -i))
             kept.append(replace(example, responses=(replace(example.responses[index], rank=None),), comparisons=()))
             after.append(shares[[index]])
-    return Selected(kept, _flat(before), _flat(after), len(examples) - len(kept), unscored)
+    return SelectionResult(kept, _concatenate(before), _concatenate(after), len(examples) - len(kept), unscored)
 
 
-def raft(examples: Sequence[Example], share: float, by: str | None = None) -> Selected:
+def select_by_raft(examples: Sequence[Example], share: float, by: str | None = None) -> SelectionResult:
     """Keep the best `share` of all responses, at least one: RAFT's global ranking (arXiv:2304.06767)."""
-    known, unscored = with_scores(examples, by)
-    scores = _flat([scores_of(example, by) for example in known])
+    known, unscored = drop_unscored(examples, by)
+    scores = _concatenate([get_response_scores(example, by) for example in known])
     chosen = set(np.argsort(-scores, kind="stable")[: max(1, round(share * len(scores)))].tolist())
     start = 0
 
@@ -166,25 +168,29 @@ def raft(examples: Sequence[Example], share: float, by: str | None = None) -> Se
         start += len(scores)
         return indices
 
-    return replace(choose(known, chooser, by), unscored=unscored)
+    return replace(select_responses(known, chooser, by), unscored=unscored)
 
 
 # ---- statistical rejection sampling
 
 
-def rso(count: int, beta: float, seed: int) -> Chooser:
+def make_rso_chooser(count: int, beta: float, seed: int) -> Chooser:
     """Return an RSO chooser of up to `count` responses per prompt. Equal texts are one candidate."""
 
     def chooser(example: Example, scores: np.ndarray) -> Sequence[int]:
         texts = [response.text for response in example.responses]
         first = [i for i, text in enumerate(texts) if texts.index(text) == i]
-        accepted = statistical_rejection(scores[first].tolist(), min(count, len(first)), beta, _random(seed, example))
+        accepted = statistical_rejection_sample(
+            scores[first].tolist(), min(count, len(first)), beta, _make_record_rng(seed, example)
+        )
         return [first[i] for i in accepted]
 
     return chooser
 
 
-def statistical_rejection(rewards: Sequence[float], count: int, beta: float, random: np.random.Generator) -> list[int]:
+def statistical_rejection_sample(
+    rewards: Sequence[float], count: int, beta: float, random: np.random.Generator
+) -> list[int]:
     """Accept `count` samples of pi so that they follow pi(y) exp(r(y) / beta) / Z (RSO, arXiv:2309.06657, algorithm 1).
 
     Each pass visits the remaining candidates in random order and accepts each with probability exp((r - max r) / beta).
@@ -200,7 +206,7 @@ def statistical_rejection(rewards: Sequence[float], count: int, beta: float, ran
     remaining = np.arange(len(r))
     accepted: list[int] = []
     while len(accepted) < count:
-        probability = acceptance(r[remaining], beta)
+        probability = acceptance_probability(r[remaining], beta)
         taken = []
         for position in random.permutation(len(remaining)):
             if random.random() < probability[position]:
@@ -212,7 +218,7 @@ def statistical_rejection(rewards: Sequence[float], count: int, beta: float, ran
     return accepted
 
 
-def acceptance(rewards: np.ndarray, beta: float) -> np.ndarray:
+def acceptance_probability(rewards: np.ndarray, beta: float) -> np.ndarray:
     """Return [N] exp((r - max r) / beta), the probability that one pass accepts each candidate."""
     with np.errstate(over="ignore"):  # exp(-inf) is 0, as it should be
         gap = rewards - rewards.max(initial=-np.inf)
@@ -227,19 +233,19 @@ Pair = tuple[int, int]
 """Indices of the better and the worse response."""
 
 
-def first_round(scores: Sequence[float], random: np.random.Generator) -> list[Pair]:
+def first_round_pairs(scores: Sequence[float], random: np.random.Generator) -> list[Pair]:
     """Shuffle, then pair the first with the second, and so on: N // 2 pairs. RSO's default (arXiv:2309.06657)."""
     order = random.permutation(len(scores)).tolist()
-    return _decided(scores, zip(order[::2], order[1::2], strict=False))
+    return _order_pairs(scores, zip(order[::2], order[1::2], strict=False))
 
 
-def tournament(scores: Sequence[float], random: np.random.Generator) -> list[Pair]:
+def tournament_pairs(scores: Sequence[float], random: np.random.Generator) -> list[Pair]:
     """Play a shuffled knockout tournament: N - 1 pairs. After a tie the first of the two advances."""
     players = random.permutation(len(scores)).tolist()
     pairs: list[Pair] = []
     while len(players) > 1:
         matches = list(zip(players[::2], players[1::2], strict=False))
-        pairs += _decided(scores, matches)
+        pairs += _order_pairs(scores, matches)
         bye = players[2 * len(matches) :]
         players = [b if scores[b] > scores[a] else a for a, b in matches] + bye
     return pairs
@@ -247,17 +253,17 @@ def tournament(scores: Sequence[float], random: np.random.Generator) -> list[Pai
 
 def all_pairs(scores: Sequence[float], random: np.random.Generator) -> list[Pair]:
     """Pair every response with every other: N (N - 1) / 2 pairs."""
-    return _decided(scores, combinations(range(len(scores)), 2))
+    return _order_pairs(scores, combinations(range(len(scores)), 2))
 
 
-def best_worst(scores: Sequence[float], random: np.random.Generator) -> list[Pair]:
+def best_worst_pair(scores: Sequence[float], random: np.random.Generator) -> list[Pair]:
     """Pair the best response with the worst."""
     if len(scores) < 2:
         return []
-    return _decided(scores, [(int(np.argmax(scores)), int(np.argmin(scores)))])
+    return _order_pairs(scores, [(int(np.argmax(scores)), int(np.argmin(scores)))])
 
 
-def _decided(scores: Sequence[float], matches: Iterable[Pair]) -> list[Pair]:
+def _order_pairs(scores: Sequence[float], matches: Iterable[Pair]) -> list[Pair]:
     """Order each pair with the better response first, and drop ties."""
     ordered = []
     for a, b in matches:
@@ -269,22 +275,24 @@ def _decided(scores: Sequence[float], matches: Iterable[Pair]) -> list[Pair]:
 
 
 PAIRINGS: dict[str, Callable[[Sequence[float], np.random.Generator], list[Pair]]] = {
-    "first_round": first_round,
-    "tournament": tournament,
+    "first_round": first_round_pairs,
+    "tournament": tournament_pairs,
     "all": all_pairs,
-    "best_worst": best_worst,
+    "best_worst": best_worst_pair,
 }
 
 
-def pairs(examples: Sequence[Example], how: str, seed: int = 0, by: str | None = None) -> Selected:
+def build_preference_pairs(
+    examples: Sequence[Example], how: str, seed: int = 0, by: str | None = None
+) -> SelectionResult:
     """Build one record with ranks 1 and 2 for each pair that is not a tie. `how` is a key of `PAIRINGS`."""
     records, before, after = [], [], []
     without_pairs = 0
-    known, unscored = with_scores(examples, by)
+    known, unscored = drop_unscored(examples, by)
     for example in known:
-        scores = scores_of(example, by)
+        scores = get_response_scores(example, by)
         before.append(scores)
-        decided = PAIRINGS[how](scores.tolist(), _random(seed, example))
+        decided = PAIRINGS[how](scores.tolist(), _make_record_rng(seed, example))
         if not decided:
             without_pairs += 1
         for number, (better, worse) in enumerate(decided):
@@ -292,16 +300,16 @@ def pairs(examples: Sequence[Example], how: str, seed: int = 0, by: str | None =
             name = f"{example.id}-{number}" if len(decided) > 1 else example.id
             records.append(replace(example, id=name, responses=ranked, comparisons=()))
             after.append(scores[[better, worse]])
-    return Selected(records, _flat(before), _flat(after), without_pairs, unscored)
+    return SelectionResult(records, _concatenate(before), _concatenate(after), without_pairs, unscored)
 
 
-def _random(seed: int, example: Example) -> np.random.Generator:
+def _make_record_rng(seed: int, example: Example) -> np.random.Generator:
     """Return a generator that depends on the seed and the record's id, not on its position in the file."""
     digest = hashlib.blake2b(example.id.encode(), digest_size=8).digest()
     return np.random.default_rng([seed, int.from_bytes(digest, "little")])
 
 
-def _flat(parts: Sequence[np.ndarray]) -> np.ndarray:
+def _concatenate(parts: Sequence[np.ndarray]) -> np.ndarray:
     return np.concatenate(parts) if parts else np.zeros(0)
 
 
@@ -335,7 +343,7 @@ def best_of_n_kl_bound(n: int) -> float:
     return float(np.log(n) - (n - 1) / n)
 
 
-def sizes(count: int) -> list[int]:
+def best_of_n_sizes(count: int) -> list[int]:
     """Return the n at which Best-of-n is reported for N samples: powers of two, and N itself.
 
     >>> sizes(6), sizes(8), sizes(1)
@@ -347,13 +355,13 @@ def sizes(count: int) -> list[int]:
 def best_of_n_curve(scores: Sequence[Sequence[float]]) -> list[dict[str, float]]:
     """Return the expected best score and KL bound in nats for n = 1, 2, 4, ... N, from N samples of each prompt."""
     curve = []
-    for n in sizes(min(map(len, scores))):
+    for n in best_of_n_sizes(min(map(len, scores))):
         expected = float(np.mean([best_of_n_value(samples, samples, n) for samples in scores]))
         curve.append({"n": n, "score": expected, "kl_bound": best_of_n_kl_bound(n)})
     return curve
 
 
-def in_words(curve: Sequence[Mapping[str, float]]) -> str:
+def format_best_of_n_curve(curve: Sequence[Mapping[str, float]]) -> str:
     """Format a Best-of-N curve as one line."""
     scores = ", ".join(f"N={point['n']:.0f} {point['score']:.3f}" for point in curve)
     return t("expected best score: {scores} (KL at most {most:.2f} nats)", scores, curve[-1]["kl_bound"])

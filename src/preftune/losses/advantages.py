@@ -41,7 +41,7 @@ def gae(rewards: Tensor, values: Tensor, mask: Tensor, gamma: float = 1.0, lam: 
         next_advantage = torch.where(valid, delta + gamma * lam * next_advantage, next_advantage)
         next_value = torch.where(valid, values[:, step], next_value)
         advantages[:, step] = torch.where(valid, next_advantage, advantages[:, step])
-    return advantages, _kept(advantages + values, mask)
+    return advantages, _zero_outside_mask(advantages + values, mask)
 
 
 @torch.no_grad()
@@ -57,15 +57,15 @@ def k_step(rewards: Tensor, values: Tensor, mask: Tensor, k: int, gamma: float =
         raise ValueError(f"k is a number of steps, 1 or more, not {k}")
     # Move the valid tokens to the left, in order, so that masked tokens don't count as steps.
     valid_first = mask.bool().logical_not().to(torch.uint8).argsort(dim=1, stable=True)
-    rewards = _kept(rewards, mask).gather(1, valid_first)
-    values = _kept(values, mask).gather(1, valid_first)
+    rewards = _zero_outside_mask(rewards, mask).gather(1, valid_first)
+    values = _zero_outside_mask(values, mask).gather(1, valid_first)
     steps = min(k, values.shape[1])
-    returns = gamma**steps * _later(values, steps)
+    returns = gamma**steps * _shift_left(values, steps)
     for i in range(steps):
-        returns += gamma**i * _later(rewards, i)
+        returns += gamma**i * _shift_left(rewards, i)
 
     def restore_positions(compacted: Tensor) -> Tensor:
-        return _kept(torch.zeros_like(compacted).scatter(1, valid_first, compacted), mask)
+        return _zero_outside_mask(torch.zeros_like(compacted).scatter(1, valid_first, compacted), mask)
 
     return restore_positions(returns - values), restore_positions(returns)
 
@@ -94,14 +94,14 @@ def group_relative(scores: Tensor, present: Tensor, scale: Scale = "group", eps:
     >>> [round(x, 4) for x in group_relative(scores, torch.ones(1, 4).bool()).tolist()[0]]
     [0.8659, -0.8659, -0.8659, 0.8659]
     """
-    rated = _rated(scores, present)
-    centred = _centred(scores, rated)
+    rated = _has_valid_score(scores, present)
+    centred = _subtract_row_mean(scores, rated)
     if scale == "none":
         return centred
     if scale == "group":
-        deviation = _deviation(centred, rated)
+        deviation = _row_std(centred, rated)
     elif scale == "batch":
-        deviation = _deviation(_centred(scores.reshape(1, -1), rated.reshape(1, -1)), rated.reshape(1, -1))
+        deviation = _row_std(_subtract_row_mean(scores.reshape(1, -1), rated.reshape(1, -1)), rated.reshape(1, -1))
     else:
         raise ValueError(f"scale is group, batch or none, not {scale!r}")
     return centred / (deviation + eps)
@@ -116,9 +116,9 @@ def leave_one_out(scores: Tensor, present: Tensor) -> Tensor:
     >>> leave_one_out(torch.tensor([[3.0, 1.0, 2.0, 0.0]]), torch.ones(1, 4).bool()).mul(3).round().tolist()
     [[6.0, -2.0, 2.0, -6.0]]
     """
-    rated = _rated(scores, present)
+    rated = _has_valid_score(scores, present)
     count = rated.sum(1, keepdim=True)
-    return _centred(scores, rated) * count / (count - 1).clamp(min=1)
+    return _subtract_row_mean(scores, rated) * count / (count - 1).clamp(min=1)
 
 
 @torch.no_grad()
@@ -135,30 +135,30 @@ def process_relative(rewards: Tensor, ends: Tensor, mask: Tensor, eps: float = 1
 # ---------------------------------------------------------------- helpers
 
 
-def _kept(values: Tensor, mask: Tensor) -> Tensor:
+def _zero_outside_mask(values: Tensor, mask: Tensor) -> Tensor:
     """Set values outside the mask to 0, even NaN."""
     return torch.where(mask.bool(), values, torch.zeros_like(values))
 
 
-def _later(values: Tensor, by: int) -> Tensor:
+def _shift_left(values: Tensor, by: int) -> Tensor:
     """Shift columns left: column t holds column t + `by`, and 0 past the end."""
     return torch.cat([values[:, by:], torch.zeros_like(values[:, :by])], 1)
 
 
-def _rated(scores: Tensor, present: Tensor) -> Tensor:
+def _has_valid_score(scores: Tensor, present: Tensor) -> Tensor:
     return present.bool() & scores.isfinite()
 
 
-def _centred(scores: Tensor, rated: Tensor) -> Tensor:
+def _subtract_row_mean(scores: Tensor, rated: Tensor) -> Tensor:
     """Subtract from each row its mean over `rated`, and set the other entries to 0."""
     # Subtracting the minimum first makes equal scores exactly 0.
     minimum = torch.where(rated, scores, torch.inf).amin(1, keepdim=True)
-    shifted = _kept(scores - minimum, rated)
+    shifted = _zero_outside_mask(scores - minimum, rated)
     mean = shifted.sum(1, keepdim=True) / rated.sum(1, keepdim=True).clamp(min=1)
-    return _kept(shifted - mean, rated)
+    return _zero_outside_mask(shifted - mean, rated)
 
 
-def _deviation(centred: Tensor, rated: Tensor) -> Tensor:
+def _row_std(centred: Tensor, rated: Tensor) -> Tensor:
     """Return each row's standard deviation (with n − 1), [G, 1]; 0 for fewer than two scores."""
     return (centred.square().sum(1, keepdim=True) / (rated.sum(1, keepdim=True) - 1).clamp(min=1)).sqrt()
 

@@ -146,10 +146,10 @@ def divergence(log_ratio: Tensor, kind: str, alpha: float | None = None) -> Tens
         return F.logsigmoid(log_ratio) + math.log(2.0)
     power = 1.0 if kind == "forward_kl" else alpha
     assert power is not None
-    return -_expm1(-power * log_ratio) / power
+    return -_safe_expm1(-power * log_ratio) / power
 
 
-def _expm1(x: Tensor) -> Tensor:
+def _safe_expm1(x: Tensor) -> Tensor:
     """Compute exp(x) − 1, continued linearly above MAX_EXPONENT."""
     clamped = x.clamp(max=MAX_EXPONENT)
     return clamped.expm1() + clamped.exp() * (x - clamped)

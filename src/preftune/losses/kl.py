@@ -99,11 +99,11 @@ def divergence(student: Tensor, teacher: Tensor, mix: float = 1.0) -> Tensor:
     """
     teacher = teacher.detach()
     if mix == 0:
-        return _kl(teacher, student)
+        return _kl_from_logprobs(teacher, student)
     if mix == 1:
-        return _kl(student, teacher)
+        return _kl_from_logprobs(student, teacher)
     middle = torch.logaddexp(teacher + math.log(mix), student + math.log1p(-mix))
-    return mix * _kl(teacher, middle) + (1 - mix) * _kl(student, middle)
+    return mix * _kl_from_logprobs(teacher, middle) + (1 - mix) * _kl_from_logprobs(student, middle)
 
 
 def with_rest(top: Tensor) -> Tensor:
@@ -128,6 +128,6 @@ def sampled(student: Tensor, teacher: Tensor) -> Tensor:
     return (teacher - student).detach()
 
 
-def _kl(p: Tensor, q: Tensor) -> Tensor:
+def _kl_from_logprobs(p: Tensor, q: Tensor) -> Tensor:
     """Compute KL(p || q) from log-probabilities."""
     return torch.linalg.vecdot(p.exp(), p - q)

@@ -30,7 +30,7 @@ def clipped(
     if high is None:
         high = low
     advantage = advantage.detach()
-    ratio = _ratio(log_ratio)
+    ratio = _probability_ratio(log_ratio)
     unclipped_gain = ratio * advantage
     clipped_gain = ratio.clamp(1 - low, 1 + high) * advantage
     gain = torch.minimum(unclipped_gain, clipped_gain)
@@ -47,7 +47,7 @@ def penalised(log_ratio: Tensor, advantage: Tensor, coefficient: float) -> Tenso
 
     The second term is an unbiased estimate of KL(π_old || π); `kl.trust_region_coefficient` adapts c.
     """
-    return coefficient * _distance(log_ratio) - _ratio(log_ratio) * advantage.detach()
+    return coefficient * _k3_estimate(log_ratio) - _probability_ratio(log_ratio) * advantage.detach()
 
 
 def cispo(log_ratio: Tensor, logp: Tensor, advantage: Tensor, low: float, high: float) -> tuple[Tensor, Tensor]:
@@ -58,7 +58,7 @@ def cispo(log_ratio: Tensor, logp: Tensor, advantage: Tensor, low: float, high: 
     Clipped tokens keep their gradient. The paper clips above only, which is `low` = 1. TRL's `epsilon_high` is the
     bound itself, ours 1 + `high`: its recommended 5 is `high` = 4.
     """
-    ratio = _ratio(log_ratio.detach())
+    ratio = _probability_ratio(log_ratio.detach())
     clipped_ratio = ratio.clamp(1 - low, 1 + high)
     return -clipped_ratio * advantage.detach() * logp, clipped_ratio != ratio
 
@@ -91,12 +91,12 @@ def truncated_importance(old: Tensor, drawn: Tensor, cap: float) -> Tensor:
     They correct the mismatch between sampler and trainer: `drawn` [M] are the sampler's log-probabilities, `old` [M]
     those that the trainer computes with the same weights.
     """
-    return _ratio((old - drawn).detach()).clamp(max=cap)
+    return _probability_ratio((old - drawn).detach()).clamp(max=cap)
 
 
 def approximate_kl(log_ratio: Tensor) -> Tensor:
     """Estimate KL(π_old || π) for the metrics with the k3 estimator ρ − 1 − log ρ, [M], without gradient."""
-    return _distance(log_ratio.detach())
+    return _k3_estimate(log_ratio.detach())
 
 
 def value_loss(values: Tensor, old: Tensor, returns: Tensor, clip: float | None = 0.2) -> Tensor:
@@ -137,11 +137,11 @@ def explained_variance(values: Tensor, returns: Tensor, mask: Tensor | None = No
     return torch.where(varies, explained, torch.zeros_like(explained))
 
 
-def _ratio(log_ratio: Tensor) -> Tensor:
+def _probability_ratio(log_ratio: Tensor) -> Tensor:
     return log_ratio.clamp(-FARTHEST, FARTHEST).exp()
 
 
-def _distance(log_ratio: Tensor) -> Tensor:
+def _k3_estimate(log_ratio: Tensor) -> Tensor:
     """Compute the k3 KL estimator ρ − 1 − log ρ."""
     clamped = log_ratio.clamp(-FARTHEST, FARTHEST)
     return torch.expm1(clamped) - clamped

@@ -63,10 +63,10 @@ def kto(
     log_ratio = (logp - reference).masked_fill(good + bad == 0, 0.0)
     z0 = log_ratio.new_tensor(baseline).clamp(min=0.0)  # clamp keeps NaN, max() would not
     losses = (beta * (z0 - log_ratio) * (good - bad)).sigmoid() * (desirable_weight * good + undesirable_weight * bad)
-    return (losses * weight).sum(), _metrics(beta * log_ratio, good, bad, z0, weight)
+    return (losses * weight).sum(), _kto_metrics(beta * log_ratio, good, bad, z0, weight)
 
 
-def _metrics(rewards: Tensor, good: Tensor, bad: Tensor, z0: Tensor, weight: Tensor) -> Metrics:
+def _kto_metrics(rewards: Tensor, good: Tensor, bad: Tensor, z0: Tensor, weight: Tensor) -> Metrics:
     """Return z0, the mean rewards, and accuracy and margin over prompts with both kinds of response.
 
     Metrics to which no response contributes are omitted.

@@ -10,15 +10,15 @@ from importlib.metadata import entry_points
 from pathlib import Path
 from typing import Any
 
-from preftune.config.choices import OWN_FUNCTIONS, is_code
-from preftune.config.schema import closest
+from preftune.config.choices import CUSTOM_FUNCTION_SETTINGS, is_code_reference
+from preftune.config.schema import find_closest
 from preftune.errors import UserError
 from preftune.language import listed, t
 from preftune.methods import distillation, online, preference, process, ranking, reward, rounds, supervised, unpaired
 from preftune.methods.method import Method, Options
 from preftune.methods.policy_gradient import PolicyGradient
 from preftune.methods.record_loss import Outputs, RecordLoss
-from preftune.runs.own_code import load
+from preftune.runs.own_code import load_custom_object
 
 __all__ = [
     "DPO",
@@ -30,18 +30,18 @@ __all__ = [
     "PolicyGradient",
     "RecordLoss",
     "add",
-    "add_installed",
-    "find",
+    "find_method",
+    "register_installed_methods",
 ]
 
-_FILES = (supervised, reward, process, preference, unpaired, ranking, rounds, online, distillation)
-_ELSEWHERE = ("preftune.experiments.images.methods", "preftune.experiments.weak.methods")
+_METHOD_MODULES = (supervised, reward, process, preference, unpaired, ranking, rounds, online, distillation)
+_OUTER_METHOD_MODULES = ("preftune.experiments.images.methods", "preftune.experiments.weak.methods")
 """Modules outside the core that define methods."""
 
 
 def _collect_builtin_methods() -> dict[str, Method]:
     methods = {}
-    for module in (*_FILES, *map(import_module, _ELSEWHERE)):
+    for module in (*_METHOD_MODULES, *map(import_module, _OUTER_METHOD_MODULES)):
         for method in module.ROWS:
             methods[method.name] = method
     return methods
@@ -53,7 +53,7 @@ SFT = supervised.ROWS[0]
 """The method that trains on pretraining text in an online run."""
 DPO = preference.ROWS[0]
 """The default method for comparisons."""
-_OWN = frozenset(METHODS)
+_BUILTIN_NAMES = frozenset(METHODS)
 
 
 def add(method: Method) -> None:
@@ -61,34 +61,34 @@ def add(method: Method) -> None:
 
     Raises UserError if a built-in method has that name, and TypeError if its settings or defaults are invalid.
     """
-    if method.name in _OWN:
+    if method.name in _BUILTIN_NAMES:
         raise UserError(t("there is a method '{name}' already", method.name), fix="Give yours another name.")
     assert method.config  # build the config class now, so that invalid settings fail here
     METHODS[method.name] = method
 
 
-def add_installed(name: str | None = None) -> None:
+def register_installed_methods(name: str | None = None) -> None:
     """Register the methods in installed packages' `preftune.methods` entry points, or only the one called `name`."""
     for point in entry_points(group="preftune.methods"):
         if point.name not in METHODS and name in (None, point.name):
-            method = load(f"{point.module}:{point.attr}", "method")
-            METHODS[point.name] = _named(method, point.name)
+            method = load_custom_object(f"{point.module}:{point.attr}", "method")
+            METHODS[point.name] = _validate_and_rename(method, point.name)
 
 
-_files: dict[tuple[str, str], Method] = {}
+_file_method_cache: dict[tuple[str, str], Method] = {}
 
 
-def _own(spec: str) -> Method:
+def _load_method_from_file(spec: str) -> Method:
     """Load the method `file.py:NAME` and name it `spec`. The file is executed again only if it has changed."""
     path = Path(spec.rpartition(":")[0])
     digest = hashlib.sha256(path.read_bytes()).hexdigest() if path.is_file() else ""
     key = (spec, digest)
-    if key not in _files:
-        _files[key] = _named(load(spec, "method"), spec)
-    return _files[key]
+    if key not in _file_method_cache:
+        _file_method_cache[key] = _validate_and_rename(load_custom_object(spec, "method"), spec)
+    return _file_method_cache[key]
 
 
-def _named(method: Any, name: str) -> Method:
+def _validate_and_rename(method: Any, name: str) -> Method:
     """Return the method under this name. Raises UserError if it is not a valid `Method`."""
     if not isinstance(method, Method):
         what = t("this is no method but a {kind}", type(method).__name__)
@@ -101,42 +101,44 @@ def _named(method: Any, name: str) -> Method:
     return named
 
 
-def configured(name: str, setting: Callable[[str], Any]) -> Method:
+def find_configured_method(name: str, setting: Callable[[str], Any]) -> Method:
     """Return the named method with the custom functions that a config names, and with their settings.
 
     `setting` returns the config's value for a key.
     """
-    method = find(name)
+    method = find_method(name)
     config_base = method.config_base
-    keys = [key for key in OWN_FUNCTIONS if key in config_base.model_fields and key not in config_base.unused]
+    keys = [
+        key for key in CUSTOM_FUNCTION_SETTINGS if key in config_base.model_fields and key not in config_base.unused
+    ]
     specs = {key: setting(key) for key in keys}
     for key, spec in specs.items():
-        if isinstance(spec, str) and is_code(spec):
+        if isinstance(spec, str) and is_code_reference(spec):
             from preftune.methods import own_functions, own_loss
 
             customise = {
-                "loss": own_loss.with_loss,
-                "advantages": own_functions.with_advantages,
-                "logits": own_functions.with_logits,
+                "loss": own_loss.with_custom_loss,
+                "advantages": own_functions.with_custom_advantages,
+                "logits": own_functions.with_custom_logits_processor,
             }[key]
             method = customise(method, spec)
     return method
 
 
-def find(name: str) -> Method:
+def find_method(name: str) -> Method:
     """Look up a method in `METHODS`, in installed packages, or in a file (`my.py:METHOD`).
 
     Raises UserError for an unknown name, and suggests the methods with that alias, or else the closest name.
     """
     if name not in METHODS:
-        add_installed(name)
+        register_installed_methods(name)
     if name in METHODS:
         return METHODS[name]
-    if is_code(name):
-        return _own(name)
+    if is_code_reference(name):
+        return _load_method_from_file(name)
     alias = name.lower().replace("-", "_")
     matches = [f"{row.name} ({row.title})" for row in METHODS.values() if alias == row.name or alias in row.aliases]
-    suggestion = listed(matches, " or ") or closest(name, METHODS)
+    suggestion = listed(matches, " or ") or find_closest(name, METHODS)
     if suggestion:
         fix = t("Did you mean {near}?", suggestion)
     else:

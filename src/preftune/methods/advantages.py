@@ -66,7 +66,7 @@ class RolloutTensors:
         return values.masked_fill(~self.scored.reshape(-1, 1), 0)
 
 
-Advantages: TypeAlias = "Callable[[RolloutTensors, Any, float], tuple[Tensor, Tensor | None]]"
+AdvantageFunction: TypeAlias = "Callable[[RolloutTensors, Any, float], tuple[Tensor, Tensor | None]]"
 """Rollout, settings and KL coefficient -> [R, T] advantages, and [R, T] returns if there is a critic."""
 
 
@@ -85,7 +85,7 @@ def token_rewards(rollout: RolloutTensors, kl: float, scores: Tensor | None = No
     return losses.token_rewards.shaped(rewards, rollout.old_logprobs, rollout.reference_logprobs, rollout.mask, kl)
 
 
-def with_critic(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
+def compute_ppo_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute PPO's GAE or k-step advantages, whitened, and the returns, which are not whitened."""
     assert rollout.values is not None
     rewards = token_rewards(rollout, kl)
@@ -97,16 +97,18 @@ def with_critic(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tens
         )
     else:
         advantages, returns = losses.advantages.gae(rewards, rollout.values, rollout.mask, settings.gamma, settings.lam)
-    return _whitened(advantages, rollout, settings), returns
+    return _whiten_if_enabled(advantages, rollout, settings), returns
 
 
-def to_go(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
+def compute_reinforce_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute REINFORCE's advantages: the sum of all rewards from each token onwards."""
     returns = losses.advantages.reward_to_go(token_rewards(rollout, kl), rollout.mask, settings.gamma)
-    return _whitened(returns, rollout, settings), None
+    return _whiten_if_enabled(returns, rollout, settings), None
 
 
-def group_baseline(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
+def compute_group_baseline_advantages(
+    rollout: RolloutTensors, settings: Any, kl: float
+) -> tuple[Tensor, Tensor | None]:
     """Compute the advantages of REINFORCE++ with baseline: score minus group mean, whitened over all tokens."""
     centred = losses.advantages.group_relative(rollout.scores, rollout.scored, "none")
     reward_kl = kl if settings.kl_loss == "reward" else 0.0
@@ -114,7 +116,7 @@ def group_baseline(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[T
     return losses.advantages.whiten(returns, rollout.loss_mask), None
 
 
-def group(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
+def compute_grpo_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute GRPO's advantages: the score relative to its group, on every token.
 
     With segment rewards, a token gets the relative rewards of the segments that end at or after it.
@@ -130,13 +132,13 @@ def group(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Te
     return rollout.of_scored(advantages.view(prompts * count, -1)), None
 
 
-def left_out(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
+def compute_rloo_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute RLOO's advantages: the response's reward minus the mean reward of the group's other responses."""
     rewards = token_rewards(rollout, kl).sum(1).view(rollout.scores.shape)
     return rollout.per_token(losses.advantages.leave_one_out(rewards, rollout.scored)), None
 
 
-def over_greedy(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
+def compute_remax_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute ReMax's advantages: the response's reward minus the greedy response's score; 0 if that is unscored."""
     assert rollout.greedy_scores is not None
     rewards = token_rewards(rollout, kl).sum(1).view(rollout.scores.shape)
@@ -144,7 +146,7 @@ def over_greedy(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tens
     return rollout.per_token(advantages.masked_fill(~rollout.scored | advantages.isnan(), 0.0)), None
 
 
-def _whitened(advantages: Tensor, rollout: RolloutTensors, settings: Any) -> Tensor:
+def _whiten_if_enabled(advantages: Tensor, rollout: RolloutTensors, settings: Any) -> Tensor:
     if settings.whiten:
         return losses.advantages.whiten(advantages, rollout.loss_mask)
     return rollout.of_scored(advantages)

@@ -26,9 +26,9 @@ if TYPE_CHECKING:
     from preftune.data.packing.batch import Batch
 
 
-BETTER = "better_answer"
+SEES_BETTER_ANSWER = "better_answer"
 """Value of `sees`: the highest-scoring response to the prompt in the same rollout."""
-SYSTEM = "system"
+SEES_SYSTEM = "system"
 """Value of `sees`: the records' system turns."""
 NO_JUDGE = "none"
 
@@ -96,14 +96,14 @@ class TeacherConfig(Section):
     @property
     def notes(self) -> tuple[str, ...]:
         """The entries of `sees` that go into a note after the question: all but the system turn."""
-        return tuple(name for name in self.sees if name != SYSTEM)
+        return tuple(name for name in self.sees if name != SEES_SYSTEM)
 
     @model_validator(mode="after")
     def _check(self) -> TeacherConfig:
         refuse(self.model and self.models, "models", "`model` and `models` exclude each other")
         refuse(self.changed("column") and not self.models, "column", "`column` has no effect without `models`")
         refuse(
-            self.system and SYSTEM in self.sees,
+            self.system and SEES_SYSTEM in self.sees,
             "system",
             "`system` and `sees: system` exclude each other: there is one system turn",
         )
@@ -244,9 +244,9 @@ class DistillationConfig(OnlineConfig):
                 t("`{name}` has no effect without a `judge`", name),
             )
         refuse(
-            BETTER in teacher.sees and not self.judged,
+            SEES_BETTER_ANSWER in teacher.sees and not self.judged,
             "teacher.sees",
-            t("`{better}` is what a `judge` finds best: set one", BETTER),
+            t("`{better}` is what a `judge` finds best: set one", SEES_BETTER_ANSWER),
         )
         given = method.responses == "given"
         refuse(
@@ -267,16 +267,16 @@ class DistillationConfig(OnlineConfig):
         return self
 
 
-def rewards(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
+def compute_distillation_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute GRPO's advantages of the judge's scores, plus log q - log p of sampled tokens with `compare: token`."""
-    from_judge = settings.reward * advantages.group(rollout, settings, kl)[0]
+    from_judge = settings.reward * advantages.compute_grpo_advantages(rollout, settings, kl)[0]
     if settings.compare != "token" or rollout.teacher_logprobs is None:
         return from_judge, None
     teacher_mask = rollout.mask if rollout.taught is None else rollout.taught
     return from_judge + teacher_mask * losses.kl.sampled(rollout.old_logprobs, rollout.teacher_logprobs), None
 
 
-def token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
+def distillation_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the PPO-clip loss, plus the divergence from the teacher unless only the sampled token is compared."""
     per_token, was_clipped = clip(log_ratio, out, batch, settings)
     if out.divergence is None:
@@ -304,6 +304,8 @@ ROWS = (
         reference=always,
         prepare="preftune.training.online.distillation:DistillationRun",
         config_base=DistillationConfig,
-        policy_gradient=PolicyGradient(advantages=rewards, token_loss=token_loss, kl_in_reward=never),
+        policy_gradient=PolicyGradient(
+            advantages=compute_distillation_advantages, token_loss=distillation_token_loss, kl_in_reward=never
+        ),
     ),
 )

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 from pydantic import Field
 
 from preftune.config.file import Section
-from preftune.config.run import RunConfig, run_config
+from preftune.config.run import RunConfig, make_run_config_class
 from preftune.methods.policy_gradient import PolicyGradient
 from preftune.methods.record_loss import RecordLoss, never
 
@@ -40,7 +40,7 @@ class Method:
     """For an offline method: its loss, and which parts of the records it uses."""
     policy_gradient: PolicyGradient | None = None
     """For an online method, which trains on the policy's samples: its advantages and its loss."""
-    prepare: str | Callable[..., Any] = "preftune.training.records:RecordRun"
+    prepare: str | Callable[..., Any] = "preftune.training.records:OfflineRun"
     """Prepares and trains a run, given method, config and processes.
 
     A `PreparedRun`, or the `module:name` of one, which is imported lazily.
@@ -51,7 +51,7 @@ class Method:
     @cached_property
     def config(self) -> type[RunConfig]:
         """This method's config class."""
-        return run_config(
+        return make_run_config_class(
             self.options, {**self.defaults, "use": self.name}, base=self.config_base, uses_reference=self.reference
         )
 
@@ -60,8 +60,10 @@ class Options(Section):
     """The settings of one method, `method.*` in a config; defaults are those of its paper."""
 
 
-KL_PENALTY = "strength of the KL penalty towards the reference: with a smaller value the policy moves further from it"
-Beta = Annotated[float, Field(gt=0.0, description=KL_PENALTY)]
+KL_PENALTY_HELP = (
+    "strength of the KL penalty towards the reference: with a smaller value the policy moves further from it"
+)
+Beta = Annotated[float, Field(gt=0.0, description=KL_PENALTY_HELP)]
 """A setting of several methods with a reference model."""
 Freeze = Annotated[
     bool,

@@ -19,15 +19,15 @@ from preftune.language import t
 from preftune.methods.method import Method
 from preftune.methods.policy_gradient import (
     PolicyGradient,
+    cispo_token_loss,
     clip,
-    clip_importance,
-    clip_or_penalty,
-    clip_response,
-    plain,
+    make_sequence_clip_loss,
+    ppo_token_loss,
+    reinforce_token_loss,
 )
 from preftune.methods.record_loss import always, never
 
-KL = Annotated[
+KLCoefficient = Annotated[
     float, Field(ge=0, description="KL coefficient: weight of the KL divergence from the reference model; 0 = none")
 ]
 Whiten = Annotated[
@@ -39,7 +39,7 @@ Gamma = Annotated[float, Field(gt=0, le=1, description="discount factor per toke
 class OnlineSettings(Section):
     """Settings of every online method."""
 
-    kl: KL = 0.05
+    kl: KLCoefficient = 0.05
     kl_target: float | None = Field(
         None,
         gt=0,
@@ -207,7 +207,7 @@ class BaselineSettings(ClipSettings):
 class GroupSettings(ClipSettings):
     """Settings of GRPO and its variants."""
 
-    kl: KL = 0.0
+    kl: KLCoefficient = 0.0
     kl_loss: Literal["k2", "k3", "k3_is"] = Field(
         "k3",
         description=(
@@ -274,7 +274,7 @@ online_method = partial(
 """Create a `Method` with a `policy_gradient`."""
 
 
-def _defaults(n: int, **overrides: Any) -> dict[str, Any]:
+def _online_defaults(n: int, **overrides: Any) -> dict[str, Any]:
     """Return the defaults that all online methods share, with `n` responses per prompt."""
     return {"lr": 1e-6, "schedule": "constant", "warmup": 0.0, "rollout": {"n": n}, **overrides}
 
@@ -290,9 +290,11 @@ ROWS = (
             "`grpo` and `rloo` are simpler."
         ),
         options=PPOSettings,
-        defaults=_defaults(1, rollout={"n": 1, "prompts": 64}),
+        defaults=_online_defaults(1, rollout={"n": 1, "prompts": 64}),
         aliases=("rlhf", "actor_critic"),
-        policy_gradient=PolicyGradient(advantages=advantages.with_critic, token_loss=clip_or_penalty, critic=True),
+        policy_gradient=PolicyGradient(
+            advantages=advantages.compute_ppo_advantages, token_loss=ppo_token_loss, critic=True
+        ),
     ),
     online_method(
         name="reinforce",
@@ -300,9 +302,11 @@ ROWS = (
         summary="the plain policy gradient: raises the log-probability of each token by the reward that follows it",
         when="Use it as the simplest baseline, or for teaching. Its gradient is noisy.",
         options=ReinforceSettings,
-        defaults=_defaults(1),
+        defaults=_online_defaults(1),
         aliases=("policy_gradient", "vpg"),
-        policy_gradient=PolicyGradient(advantages=advantages.to_go, token_loss=plain),
+        policy_gradient=PolicyGradient(
+            advantages=advantages.compute_reinforce_advantages, token_loss=reinforce_token_loss
+        ),
     ),
     online_method(
         name="reinforce++",
@@ -311,9 +315,9 @@ ROWS = (
         summary="REINFORCE with PPO's clipping and advantages normalised over the whole rollout, without a critic",
         when="Use it where you sample one response per prompt and a critic is too expensive.",
         options=WhitenSettings,
-        defaults=_defaults(1, prompts_per_step=64),
+        defaults=_online_defaults(1, prompts_per_step=64),
         aliases=("reinforce_plus_plus", "reinforcepp"),
-        policy_gradient=PolicyGradient(advantages=advantages.to_go, token_loss=clip),
+        policy_gradient=PolicyGradient(advantages=advantages.compute_reinforce_advantages, token_loss=clip),
     ),
     online_method(
         name="reinforce++_baseline",
@@ -325,10 +329,10 @@ ROWS = (
             "prompts don't get large advantages."
         ),
         options=BaselineSettings,
-        defaults=_defaults(4),
+        defaults=_online_defaults(4),
         aliases=("reinforce_plus_plus_baseline", "reinforce_baseline"),
         policy_gradient=PolicyGradient(
-            advantages=advantages.group_baseline,
+            advantages=advantages.compute_group_baseline_advantages,
             token_loss=clip,
             group=True,
             kl_in_reward=lambda settings: settings.kl_loss == "reward",
@@ -345,9 +349,11 @@ ROWS = (
             "GRPO."
         ),
         options=GroupSettings,
-        defaults=_defaults(8),
+        defaults=_online_defaults(8),
         aliases=("dapo", "dr_grpo", "group_relative"),
-        policy_gradient=PolicyGradient(advantages=advantages.group, token_loss=clip, group=True, kl_in_reward=never),
+        policy_gradient=PolicyGradient(
+            advantages=advantages.compute_grpo_advantages, token_loss=clip, group=True, kl_in_reward=never
+        ),
     ),
     online_method(
         name="gspo",
@@ -356,9 +362,12 @@ ROWS = (
         summary="GRPO with the probability ratio of whole responses instead of tokens",
         when="Use it for mixture-of-experts policies and long responses, where ratios of single tokens are noisy.",
         options=GSPOSettings,
-        defaults=_defaults(8),
+        defaults=_online_defaults(8),
         policy_gradient=PolicyGradient(
-            advantages=advantages.group, token_loss=clip_response(mean=True), group=True, kl_in_reward=never
+            advantages=advantages.compute_grpo_advantages,
+            token_loss=make_sequence_clip_loss(mean=True),
+            group=True,
+            kl_in_reward=never,
         ),
     ),
     online_method(
@@ -368,9 +377,9 @@ ROWS = (
         summary="GRPO with clipped importance weights, so that every token keeps its gradient",
         when="Use it where a rollout makes several steps, and PPO's clipping would drop rare but decisive tokens.",
         options=CISPOSettings,
-        defaults=_defaults(8),
+        defaults=_online_defaults(8),
         policy_gradient=PolicyGradient(
-            advantages=advantages.group, token_loss=clip_importance, group=True, kl_in_reward=never
+            advantages=advantages.compute_grpo_advantages, token_loss=cispo_token_loss, group=True, kl_in_reward=never
         ),
     ),
     online_method(
@@ -380,10 +389,13 @@ ROWS = (
         summary="REINFORCE on whole responses, with the mean score of the other responses as the baseline",
         when="Use it with a reward model that scores whole responses: unbiased, no critic, few settings.",
         options=ClipSettings,
-        defaults=_defaults(4),
+        defaults=_online_defaults(4),
         aliases=("leave_one_out",),
         policy_gradient=PolicyGradient(
-            advantages=advantages.left_out, token_loss=clip_response(mean=False), reduction=by_response, group=True
+            advantages=advantages.compute_rloo_advantages,
+            token_loss=make_sequence_clip_loss(mean=False),
+            reduction=by_response,
+            group=True,
         ),
     ),
     online_method(
@@ -393,7 +405,9 @@ ROWS = (
         summary="REINFORCE with the score of the greedy response as the baseline",
         when="Use it where only one response per prompt can be sampled and scored beside a baseline.",
         options=OnlineSettings,
-        defaults=_defaults(1),
-        policy_gradient=PolicyGradient(advantages=advantages.over_greedy, token_loss=plain, greedy=True),
+        defaults=_online_defaults(1),
+        policy_gradient=PolicyGradient(
+            advantages=advantages.compute_remax_advantages, token_loss=reinforce_token_loss, greedy=True
+        ),
     ),
 )

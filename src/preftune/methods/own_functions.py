@@ -13,18 +13,18 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods.advantages import RolloutTensors, token_rewards
 from preftune.methods.method import Method
-from preftune.runs.own_code import load, settings_for
+from preftune.runs.own_code import load_custom_object, select_accepted_settings
 
 if TYPE_CHECKING:
     from torch import Tensor
 
 
-def with_settings(method: Method, word: str) -> tuple[Callable[..., Any], Method]:
+def load_function_and_add_settings(method: Method, word: str) -> tuple[Callable[..., Any], Method]:
     """Load the function that `word` (`file.py:function`) names, and return it and the method with its settings added.
 
     Parameters whose default is a number, a string or a boolean become settings.
     """
-    function = load(word, "function")
+    function = load_custom_object(word, "function")
     if not callable(function):
         raise UserError("this is no function", where=word, fix="Give the name of one: file.py:function.")
     options = method.options
@@ -38,12 +38,12 @@ def with_settings(method: Method, word: str) -> tuple[Callable[..., Any], Method
     return function, replace(method, options=options)
 
 
-def with_advantages(method: Method, word: str) -> Method:
+def with_custom_advantages(method: Method, word: str) -> Method:
     """Return the method with a custom function that computes advantages from each prompt's [G, N] scores."""
-    function, method = with_settings(method, word)
+    function, method = load_function_and_add_settings(method, word)
     policy_gradient = method.policy_gradient
     assert policy_gradient is not None
-    _require(function, ["scores"], method, word)
+    _require_signature(function, ["scores"], method, word)
     if policy_gradient.critic:
         raise UserError(
             t("{title} takes its advantages from a critic", t(method.title)), where=word, fix="Take grpo or reinforce."
@@ -52,7 +52,9 @@ def with_advantages(method: Method, word: str) -> Method:
     def advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, None]:
         reward_kl = kl if policy_gradient.kl_in_reward(settings) else 0.0
         rewards = token_rewards(rollout, reward_kl).sum(1).view(rollout.scores.shape)
-        result = function(rewards.masked_fill(~rollout.scored, float("nan")), **settings_for(function, settings))
+        result = function(
+            rewards.masked_fill(~rollout.scored, float("nan")), **select_accepted_settings(function, settings)
+        )
         if getattr(result, "shape", None) != rewards.shape:
             what = t("the function must return a number for each score, {shape}", [*rewards.shape])
             raise UserError(what, where=word)
@@ -61,14 +63,14 @@ def with_advantages(method: Method, word: str) -> Method:
     return replace(method, policy_gradient=replace(policy_gradient, advantages=advantages, greedy=False))
 
 
-def with_logits(method: Method, word: str) -> Method:
+def with_custom_logits_processor(method: Method, word: str) -> Method:
     """Return the method with the settings of a custom logits processor, which the sampler calls."""
-    function, method = with_settings(method, word)
-    _require(function, ["logits", "responses"], method, word)
+    function, method = load_function_and_add_settings(method, word)
+    _require_signature(function, ["logits", "responses"], method, word)
     return method
 
 
-def _require(function: Callable[..., Any], first: Sequence[str], method: Method, spec: str) -> None:
+def _require_signature(function: Callable[..., Any], first: Sequence[str], method: Method, spec: str) -> None:
     """Raise UserError unless the function takes the `first` parameters, followed only by settings of the method."""
     names = [*inspect.signature(function).parameters]
     if names[: len(first)] != first or not {*names[len(first) :]} <= method.options.model_fields.keys():

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods.method import Method
-from preftune.methods.own_functions import with_settings
+from preftune.methods.own_functions import load_function_and_add_settings
 from preftune.methods.record_loss import LossFunction, Outputs, RecordLoss
 
 if TYPE_CHECKING:
@@ -23,43 +23,47 @@ if TYPE_CHECKING:
     from preftune.data.packing.tokenized_record import TokenizedRecord
     from preftune.losses.metrics import Metrics
 
-PAIR = ("chosen", "rejected")
-MARGIN = "margin"
+PAIR_LOSS_PARAMETERS = ("chosen", "rejected")
+MARGIN_COLUMN = "margin"
 """The column with the strength of a preference. Unlike other columns, it has one value per pair."""
-WHOLE = ("outputs", "batch", "settings")
-REPLACED = ("function", "formula", "with_formula", "first_loss", "advise")
+BATCH_LOSS_PARAMETERS = ("outputs", "batch", "settings")
+REPLACED_LOSS_FIELDS = ("function", "formula", "with_formula", "first_loss", "advise")
 """Fields of `RecordLoss` that a custom loss replaces."""
 
 
-def with_loss(method: Method, word: str) -> Method:
+def with_custom_loss(method: Method, word: str) -> Method:
     """Return the method with the custom loss that `word` (`file.py:function`) names.
 
     Parameters of the function that have a default become settings of the method. Before the run, the method reports the
     settings that no longer have an effect.
     Raises UserError if the function doesn't fit the method.
     """
-    function, method = with_settings(method, word)
+    function, method = load_function_and_add_settings(method, word)
     assert method.loss is not None
     parameters = inspect.signature(function).parameters
     required = [name for name, parameter in parameters.items() if parameter.default is parameter.empty]
     select = method.loss.select_responses
-    if tuple(parameters)[:2] == PAIR:
-        columns = [name for name in parameters if name not in (*PAIR, *method.options.model_fields)]
-        loss = _of_pairs(method, method.loss, function, columns, word)
+    if tuple(parameters)[:2] == PAIR_LOSS_PARAMETERS:
+        columns = [name for name in parameters if name not in (*PAIR_LOSS_PARAMETERS, *method.options.model_fields)]
+        loss = _wrap_pair_loss(method, method.loss, function, columns, word)
         known = ", ".join(method.options.model_fields)
         why = f"{word} takes {{!r}}: there is no number in a column of this name, and no such setting ({known})"
-        select = _with_columns(select, columns, why)
-        unread = _read_by(method.loss.formula) - {*parameters}
-    elif len(required) == len(WHOLE):
+        select = _require_numeric_columns(select, columns, why)
+        unread = _find_attributes_read(method.loss.formula) - {*parameters}
+    elif len(required) == len(BATCH_LOSS_PARAMETERS):
         optional = [name for name in parameters if name not in required]
-        loss = _of_batch(method.loss, function, optional)
-        kept = [getattr(method.loss, field.name) for field in fields(RecordLoss) if field.name not in REPLACED]
-        unread = _read_by(method.loss.function) - _read_by(function, type(function).__call__, method.reference, *kept)
+        loss = _wrap_batch_loss(method.loss, function, optional)
+        kept = [
+            getattr(method.loss, field.name) for field in fields(RecordLoss) if field.name not in REPLACED_LOSS_FIELDS
+        ]
+        unread = _find_attributes_read(method.loss.function) - _find_attributes_read(
+            function, type(function).__call__, method.reference, *kept
+        )
     else:
         what = t(
             "a loss takes ({of_pairs}) with settings and columns by name, or ({of_batch})",
-            ", ".join(PAIR),
-            ", ".join(WHOLE),
+            ", ".join(PAIR_LOSS_PARAMETERS),
+            ", ".join(BATCH_LOSS_PARAMETERS),
         )
         raise UserError(t("{what}; this function takes ({parameters})", what, ", ".join(parameters)), where=word)
 
@@ -78,7 +82,7 @@ def with_loss(method: Method, word: str) -> Method:
     return replace(method, loss=custom)
 
 
-def _of_pairs(
+def _wrap_pair_loss(
     method: Method, loss: RecordLoss, function: Callable[..., Any], columns: Sequence[str], spec: str
 ) -> LossFunction:
     """Return the method's batch loss with `function` as the loss of a pair."""
@@ -87,13 +91,13 @@ def _of_pairs(
         raise UserError(
             t("{title} compares no pairs", method.title),
             where=spec,
-            fix=t("Write the loss as f({parameters}).", ", ".join(WHOLE)),
+            fix=t("Write the loss as f({parameters}).", ", ".join(BATCH_LOSS_PARAMETERS)),
         )
-    names = [name for name in inspect.signature(function).parameters if name not in (*PAIR, *columns)]
+    names = [name for name in inspect.signature(function).parameters if name not in (*PAIR_LOSS_PARAMETERS, *columns)]
 
     def custom_loss(outputs: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Metrics]:
         arguments = {name: getattr(settings, name) for name in names}
-        arguments |= {name: _column(batch, name) for name in columns}
+        arguments |= {name: _get_column_values(batch, name) for name in columns}
 
         def formula(chosen: Tensor, rejected: Tensor, _: Any) -> Tensor:
             return function(chosen, rejected, **arguments)
@@ -103,12 +107,12 @@ def _of_pairs(
     return custom_loss
 
 
-def _column(batch: Batch, name: str) -> Tensor:
+def _get_column_values(batch: Batch, name: str) -> Tensor:
     """Return the column's values, broadcastable to the [G, N, N] pairs.
 
     Dummy records, which are only created to measure a step, get zeros.
     """
-    if name == MARGIN:
+    if name == MARGIN_COLUMN:
         if batch.margin is not None:
             return batch.margin
     elif name in batch.numbers:
@@ -116,20 +120,20 @@ def _column(batch: Batch, name: str) -> Tensor:
     return batch.preference * 0
 
 
-Select = Callable[["TokenizedRecord", Any], "TokenizedRecord | str"]
+ResponseSelector = Callable[["TokenizedRecord", Any], "TokenizedRecord | str"]
 
 
-def _with_columns(select: Select, columns: Sequence[str], reason: str) -> Select:
+def _require_numeric_columns(select: ResponseSelector, columns: Sequence[str], reason: str) -> ResponseSelector:
     """Wrap `select` to skip records without a number in each of the columns; `reason` names the missing column."""
     if not columns:
         return select
 
     def select_with_columns(record: TokenizedRecord, settings: Any) -> TokenizedRecord | str:
-        parsed = {name: _number(record.meta.get(name)) for name in columns if name != MARGIN}
+        parsed = {name: _parse_finite_float(record.meta.get(name)) for name in columns if name != MARGIN_COLUMN}
         numbers = {name: number for name, number in parsed.items() if number is not None}
         missing = [name for name in parsed if name not in numbers]
-        if MARGIN in columns and record.margin is None:
-            missing.append(MARGIN)
+        if MARGIN_COLUMN in columns and record.margin is None:
+            missing.append(MARGIN_COLUMN)
         if missing:
             return reason.format(missing[0])
         selected = select(record, settings)
@@ -140,7 +144,7 @@ def _with_columns(select: Select, columns: Sequence[str], reason: str) -> Select
     return select_with_columns
 
 
-def _number(value: Any) -> float | None:
+def _parse_finite_float(value: Any) -> float | None:
     try:
         number = float(value)
     except (TypeError, ValueError):
@@ -148,7 +152,7 @@ def _number(value: Any) -> float | None:
     return number if math.isfinite(number) else None
 
 
-def _of_batch(loss: RecordLoss, function: Callable[..., Any], names: Sequence[str]) -> LossFunction:
+def _wrap_batch_loss(loss: RecordLoss, function: Callable[..., Any], names: Sequence[str]) -> LossFunction:
     """Return `function` as a batch loss that reports the method's metrics and any that the function returns."""
 
     def custom_loss(outputs: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Metrics]:
@@ -164,7 +168,7 @@ def _of_batch(loss: RecordLoss, function: Callable[..., Any], names: Sequence[st
     return custom_loss
 
 
-def _read_by(*functions: Any) -> set[str]:
+def _find_attributes_read(*functions: Any) -> set[str]:
     """Return the names of all attributes that these functions read, directly or through the functions they use."""
     pending = [*functions]
     visited: list[Any] = []
@@ -176,7 +180,7 @@ def _read_by(*functions: Any) -> set[str]:
         elif inspect.isfunction(function) and function not in visited:
             visited.append(function)
             used: set[str] = set()
-            for code in _parts(function.__code__):
+            for code in _iter_code_objects(function.__code__):
                 used.update(name for name in (*code.co_names, *code.co_consts) if isinstance(name, str))
             pending += [function.__globals__.get(name) for name in used]
             pending += [cell.cell_contents for cell in function.__closure__ or ()]
@@ -184,9 +188,9 @@ def _read_by(*functions: Any) -> set[str]:
     return names
 
 
-def _parts(code: CodeType) -> Iterator[CodeType]:
+def _iter_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield the code object of a function and those of the functions nested in it."""
     yield code
     for constant in code.co_consts:
         if inspect.iscode(constant):
-            yield from _parts(constant)
+            yield from _iter_code_objects(constant)

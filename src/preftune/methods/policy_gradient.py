@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 import numpy as np
 
 from preftune import losses
-from preftune.data.packing.reduction import Reduction, Totals, by_response, by_token
+from preftune.data.packing.reduction import Reduction, StepTotals, by_response, by_token
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.methods.advantages import Advantages
+from preftune.methods.advantages import AdvantageFunction
 from preftune.methods.record_loss import Outputs, RecordLoss, always
 
 if TYPE_CHECKING:
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 TokenLoss: TypeAlias = "Callable[[Tensor, Outputs, Batch, Any], tuple[Tensor, Tensor]]"
 """[M] log-ratio of policy and old policy, outputs, batch and settings -> [M] losses, and [M] which were clipped."""
 
-UNLIKELY = math.log(0.01)
+UNLIKELY_TOKEN_LOGPROB = math.log(0.01)
 """The teacher would not have written a token below 1% probability, so its later predictions are unreliable."""
 
 
@@ -38,7 +38,7 @@ UNLIKELY = math.log(0.01)
 class PolicyGradient:
     """How a method learns from responses that the policy sampled and a judge scored."""
 
-    advantages: Advantages
+    advantages: AdvantageFunction
     token_loss: TokenLoss
     reduction: Reduction = by_token
     """How token losses are averaged, unless the `loss_average` setting overrides it."""
@@ -57,16 +57,16 @@ class PolicyGradient:
             None: self.reduction,
             "token": by_token,
             "response": by_response,
-            "budget": by_budget(max_new_tokens),
+            "budget": make_fixed_length_reduction(max_new_tokens),
         }
         reduction = reductions[getattr(settings, "loss_average", None)]
         return RecordLoss(function=partial(policy_loss, self.token_loss), reduction=reduction)
 
 
-def by_budget(budget: int) -> Reduction:
+def make_fixed_length_reduction(budget: int) -> Reduction:
     """Return the reduction that divides summed token losses by `budget` tokens per response (Dr. GRPO, 2503.20783)."""
 
-    def weights(records: Sequence[TokenizedRecord], totals: Totals) -> np.ndarray:
+    def weights(records: Sequence[TokenizedRecord], totals: StepTotals) -> np.ndarray:
         return by_token(records, totals) * (totals.tokens / (max(totals.responses, 1) * budget))
 
     return weights
@@ -97,7 +97,7 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
     teacher = rollout.get("teacher_logprobs", out.teacher_logprobs)
     if teacher is not None:
         metrics["teacher_gap"] = mean_over(logprobs - teacher, counts)
-        metrics["teacher_unsure"] = mean_over((teacher < UNLIKELY).float(), counts)
+        metrics["teacher_unsure"] = mean_over((teacher < UNLIKELY_TOKEN_LOGPROB).float(), counts)
     if first_step and "sampler_logprobs" in rollout:
         metrics["sampler_gap"] = mean_over((logprobs - rollout["sampler_logprobs"]).abs(), counts)
     if settings.importance_cap is not None:
@@ -147,7 +147,7 @@ def clip(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[
     )
 
 
-def clip_or_penalty(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
+def ppo_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the PPO-clip loss, or PPO's loss with a KL penalty, as `settings.objective` selects."""
     if settings.objective == "clip":
         return clip(log_ratio, out, batch, settings)
@@ -158,7 +158,7 @@ def clip_or_penalty(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any
     return per_token, per_token.new_zeros(per_token.shape).bool()
 
 
-def clip_response(mean: bool) -> TokenLoss:
+def make_sequence_clip_loss(mean: bool) -> TokenLoss:
     """Return PPO-clip with sequence-level ratios: from the mean log-ratio of the tokens (GSPO), or the sum (RLOO)."""
 
     def token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
@@ -168,7 +168,7 @@ def clip_response(mean: bool) -> TokenLoss:
     return token_loss
 
 
-def clip_importance(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
+def cispo_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the CISPO loss: REINFORCE with a clipped importance weight."""
     assert out.token_logprobs is not None
     high = settings.clip if settings.clip_high is None else settings.clip_high
@@ -177,7 +177,7 @@ def clip_importance(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any
     )
 
 
-def plain(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
+def reinforce_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the REINFORCE loss, which clips no token."""
     assert out.token_logprobs is not None
     per_token = losses.policy_gradient.reinforce(out.token_logprobs, batch.token_values["advantages"])

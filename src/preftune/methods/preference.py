@@ -11,7 +11,7 @@ from pydantic import Field, model_validator
 from preftune import losses
 from preftune.config.file import refuse
 from preftune.data.packing.reduction import by_prompt
-from preftune.methods.method import KL_PENALTY, Beta, Method
+from preftune.methods.method import KL_PENALTY_HELP, Beta, Method
 from preftune.methods.record_loss import Formula, Outputs, RecordLoss
 from preftune.methods.responses import PairOptions, keep_preferred
 
@@ -62,14 +62,14 @@ class NoisyDPOOptions(DPOOptions):
     epsilon: float = Field(0.1, gt=0.0, lt=0.5, description="share of the preferences that are wrong")
 
 
-class EachOptions(PairOptions):
+class PerResponseOptions(PairOptions):
     """Settings of methods that train the log-ratio of each response, not only the difference of a pair."""
 
     reference_free: ClassVar[bool] = False
     sft_weight: SFTWeight = 0.0
 
 
-class DPOPOptions(EachOptions):
+class DPOPOptions(PerResponseOptions):
     """DPO-Positive."""
 
     beta: Beta = 0.1
@@ -78,13 +78,13 @@ class DPOPOptions(EachOptions):
     )
 
 
-class NCAOptions(EachOptions):
+class NCAOptions(PerResponseOptions):
     """Noise contrastive alignment."""
 
     beta: Beta = 0.1
 
 
-class SPPOOptions(EachOptions):
+class SPPOOptions(PerResponseOptions):
     """Self-play preference optimisation."""
 
     beta: float = Field(
@@ -106,7 +106,9 @@ class LengthNormalisedOptions(ReferenceOptions):
     """Length-normalised DPO."""
 
     beta: float = Field(
-        5.0, gt=0.0, description=f"{KL_PENALTY}. It multiplies means over tokens, so it is larger than in plain DPO"
+        5.0,
+        gt=0.0,
+        description=f"{KL_PENALTY_HELP}. It multiplies means over tokens, so it is larger than in plain DPO",
     )
 
 
@@ -121,13 +123,13 @@ class RSOOptions(ReferenceOptions):
         return self.gamma
 
 
-class WithoutReference(PairOptions):
+class ReferenceFreeOptions(PairOptions):
     """Settings of all pairwise methods without a reference model."""
 
     reference_free: ClassVar[bool] = True
 
 
-class SLiCOptions(WithoutReference):
+class SLiCOptions(ReferenceFreeOptions):
     """Sequence likelihood calibration."""
 
     beta: float = Field(
@@ -136,14 +138,14 @@ class SLiCOptions(WithoutReference):
     sft_weight: SFTWeight = 0.5
 
 
-class CPOOptions(WithoutReference):
+class CPOOptions(ReferenceFreeOptions):
     """Contrastive preference optimisation."""
 
     beta: float = Field(0.1, gt=0.0, description="factor of the difference of log-probabilities")
     sft_weight: SFTWeight = 1.0
 
 
-class SimPOOptions(WithoutReference):
+class SimPOOptions(ReferenceFreeOptions):
     """Simple preference optimisation."""
 
     beta: float = Field(2.0, gt=0.0, description="factor of the difference of mean log-probabilities")
@@ -153,7 +155,7 @@ class SimPOOptions(WithoutReference):
     sft_weight: SFTWeight = 0.0
 
 
-class ORPOOptions(WithoutReference):
+class ORPOOptions(ReferenceFreeOptions):
     """Odds ratio preference optimisation."""
 
     beta: ClassVar[float] = 1.0
@@ -165,30 +167,30 @@ class ORPOOptions(WithoutReference):
 
 # ---------------------------------------------------------------- what is compared of a pair
 
-Compared: TypeAlias = "Callable[[Outputs, Batch, Any], Tensor]"
+ResponseValueFunction: TypeAlias = "Callable[[Outputs, Batch, Any], Tensor]"
 """Model outputs, batch and settings -> the [G, N] values of the responses that a pair loss compares."""
 
 
-def _logp(out: Outputs, batch: Batch, options: Any) -> Tensor:
+def _response_logprobs(out: Outputs, batch: Batch, options: Any) -> Tensor:
     """Return log π(y|x)."""
     assert out.token_logprobs is not None
     return batch.per_response(out.token_logprobs)
 
 
-def _log_ratio(out: Outputs, batch: Batch, options: ReferenceOptions) -> Tensor:
+def _response_log_ratios(out: Outputs, batch: Batch, options: ReferenceOptions) -> Tensor:
     """Return log π(y|x)/π_ref(y|x)."""
     if options.reference_free:
-        return _logp(out, batch, options)
+        return _response_logprobs(out, batch, options)
     assert out.reference_logprobs is not None
-    return _logp(out, batch, options) - out.reference_logprobs
+    return _response_logprobs(out, batch, options) - out.reference_logprobs
 
 
-def _divergence(out: Outputs, batch: Batch, options: DPOOptions) -> Tensor:
+def _f_dpo_log_ratios(out: Outputs, batch: Batch, options: DPOOptions) -> Tensor:
     """Return log π(y|x)/π_ref(y|x), or its f-DPO replacement for a divergence other than the reverse KL."""
-    return losses.dpo.divergence(_log_ratio(out, batch, options), options.f_divergence, options.alpha or 0.5)
+    return losses.dpo.divergence(_response_log_ratios(out, batch, options), options.f_divergence, options.alpha or 0.5)
 
 
-def _mean(values: Compared) -> Compared:
+def _normalise_by_length(values: ResponseValueFunction) -> ResponseValueFunction:
     """Wrap `values` to divide by the response's length in tokens."""
 
     def length_normalised(out: Outputs, batch: Batch, options: Any) -> Tensor:
@@ -197,29 +199,31 @@ def _mean(values: Compared) -> Compared:
     return length_normalised
 
 
-def _log_odds(out: Outputs, batch: Batch, options: Any) -> Tensor:
-    return losses.dpo.log_odds(_mean(_logp)(out, batch, options))
+def _response_log_odds(out: Outputs, batch: Batch, options: Any) -> Tensor:
+    return losses.dpo.log_odds(_normalise_by_length(_response_logprobs)(out, batch, options))
 
 
 # ---------------------------------------------------------------- the loss of a pair
 
 
-def _sigmoid(chosen: Tensor, rejected: Tensor, options: Any) -> Tensor:
+def _sigmoid_pair_loss(chosen: Tensor, rejected: Tensor, options: Any) -> Tensor:
     return losses.dpo.dpo(chosen, rejected, options.beta)
 
 
-def _hinge(chosen: Tensor, rejected: Tensor, options: Any) -> Tensor:
+def _hinge_pair_loss(chosen: Tensor, rejected: Tensor, options: Any) -> Tensor:
     return losses.dpo.hinge(chosen, rejected, options.beta)
 
 
-def _ipo(chosen: Tensor, rejected: Tensor, options: IPOOptions) -> Tensor:
+def _ipo_pair_loss(chosen: Tensor, rejected: Tensor, options: IPOOptions) -> Tensor:
     return losses.dpo.ipo(chosen, rejected, options.beta)
 
 
 # ---------------------------------------------------------------- the loss of a batch
 
 
-def _loss(compared: Compared, formula: Formula, out: Outputs, batch: Batch, options: Any) -> tuple[Tensor, Metrics]:
+def _preference_loss(
+    compared: ResponseValueFunction, formula: Formula, out: Outputs, batch: Batch, options: Any
+) -> tuple[Tensor, Metrics]:
     """Compute the mean of `formula(chosen, rejected, options)` over each prompt's pairs, plus the optional SFT loss.
 
     `chosen` and `rejected` are the `compared` values of the two responses; the SFT loss is on the best response. In the
@@ -227,7 +231,7 @@ def _loss(compared: Compared, formula: Formula, out: Outputs, batch: Batch, opti
     """
     pairwise = losses.pairwise
     values = compared(out, batch, options)
-    logp = _logp(out, batch, options)
+    logp = _response_logprobs(out, batch, options)
     pair_losses = formula(values.unsqueeze(2), values.unsqueeze(1), options)  # [G, N, N]: response i chosen, j rejected
     loss = (pairwise.mean_over_pairs(pair_losses, batch.preference) * batch.prompt_weight).sum()
     metrics = pairwise.pair_metrics(options.beta * values, batch.preference)
@@ -239,7 +243,7 @@ def _loss(compared: Compared, formula: Formula, out: Outputs, batch: Batch, opti
     return loss + options.sft_weight * nll, metrics | sft_metrics
 
 
-def _first_loss(formula: Formula, records: Any, options: Any) -> float | None:
+def _expected_initial_loss(formula: Formula, records: Any, options: Any) -> float | None:
     """Return the loss while the policy equals the reference and all log-ratios are 0; None if it is not known."""
     import torch
 
@@ -249,7 +253,7 @@ def _first_loss(formula: Formula, records: Any, options: Any) -> float | None:
     return formula(zero, zero, options).item()
 
 
-def _method(compared: Compared, formula: Formula, **fields: Any) -> Method:
+def _make_preference_method(compared: ResponseValueFunction, formula: Formula, **fields: Any) -> Method:
     """Create a method with this pair loss."""
     shared: dict[str, Any] = {
         "needs": "two or more responses with ranks, scores or comparisons",
@@ -257,21 +261,21 @@ def _method(compared: Compared, formula: Formula, **fields: Any) -> Method:
         "defaults": {"lr": 1e-6},
     }
     loss = RecordLoss(
-        function=partial(_loss, compared, formula),
+        function=partial(_preference_loss, compared, formula),
         formula=formula,
-        with_formula=lambda custom: partial(_loss, compared, custom),
+        with_formula=lambda custom: partial(_preference_loss, compared, custom),
         select_responses=keep_preferred,
         reduction=by_prompt,
-        first_loss=partial(_first_loss, formula),
+        first_loss=partial(_expected_initial_loss, formula),
         best_metric=("accuracy", "max"),
     )
     return Method(loss=loss, **{**shared, **fields})
 
 
 ROWS = (
-    _method(
-        _divergence,
-        _sigmoid,
+    _make_preference_method(
+        _f_dpo_log_ratios,
+        _sigmoid_pair_loss,
         name="dpo",
         title="Direct preference optimisation",
         paper="2305.18290",
@@ -283,9 +287,9 @@ ROWS = (
         options=DPOOptions,
         aliases=("sigmoid", "rpo", "f_dpo", "fdpo"),
     ),
-    _method(
-        _divergence,
-        _hinge,
+    _make_preference_method(
+        _f_dpo_log_ratios,
+        _hinge_pair_loss,
         name="dpo_hinge",
         title="DPO with a hinge loss",
         paper="2309.06657",
@@ -294,9 +298,9 @@ ROWS = (
         options=DPOOptions,
         aliases=("hinge",),
     ),
-    _method(
-        _mean(_log_ratio),
-        _ipo,
+    _make_preference_method(
+        _normalise_by_length(_response_log_ratios),
+        _ipo_pair_loss,
         name="ipo",
         title="Identity preference optimisation, mean log-ratios",
         paper="2310.12036",
@@ -307,9 +311,9 @@ ROWS = (
         ),
         options=IPOOptions,
     ),
-    _method(
-        _log_ratio,
-        _ipo,
+    _make_preference_method(
+        _response_log_ratios,
+        _ipo_pair_loss,
         name="ipo_sum",
         title="Identity preference optimisation, summed log-ratios",
         paper="2310.12036",
@@ -320,8 +324,8 @@ ROWS = (
         options=IPOOptions,
         aliases=("ipo_paper",),
     ),
-    _method(
-        _log_ratio,
+    _make_preference_method(
+        _response_log_ratios,
         lambda chosen, rejected, options: losses.dpo.dpop(chosen, rejected, options.beta, options.penalty),
         name="dpop",
         title="DPO-Positive",
@@ -334,8 +338,8 @@ ROWS = (
         options=DPOPOptions,
         aliases=("dpo_positive", "smaug"),
     ),
-    _method(
-        _log_ratio,
+    _make_preference_method(
+        _response_log_ratios,
         lambda chosen, rejected, options: losses.dpo.nca(chosen, rejected, options.beta),
         name="nca",
         title="Noise contrastive alignment",
@@ -345,8 +349,8 @@ ROWS = (
         options=NCAOptions,
         aliases=("nca_pair", "infonca"),
     ),
-    _method(
-        _log_ratio,
+    _make_preference_method(
+        _response_log_ratios,
         lambda chosen, rejected, options: losses.dpo.sppo(chosen, rejected, options.beta),
         name="sppo",
         title="Self-play preference optimisation, hard labels",
@@ -359,8 +363,8 @@ ROWS = (
         options=SPPOOptions,
         aliases=("sppo_hard", "self_play"),
     ),
-    _method(
-        _divergence,
+    _make_preference_method(
+        _f_dpo_log_ratios,
         lambda chosen, rejected, options: losses.dpo.cdpo(chosen, rejected, options.beta, options.epsilon),
         name="cdpo",
         title="Conservative DPO (smoothed labels)",
@@ -370,8 +374,8 @@ ROWS = (
         options=NoisyDPOOptions,
         aliases=("label_smoothing", "dpo_conservative", "conservative_dpo"),
     ),
-    _method(
-        _divergence,
+    _make_preference_method(
+        _f_dpo_log_ratios,
         lambda chosen, rejected, options: losses.dpo.robust_dpo(chosen, rejected, options.beta, options.epsilon),
         name="dpo_robust",
         title="Robust DPO",
@@ -384,9 +388,9 @@ ROWS = (
         options=NoisyDPOOptions,
         aliases=("robust", "rdpo", "robust_dpo"),
     ),
-    _method(
-        _mean(_log_ratio),
-        _sigmoid,
+    _make_preference_method(
+        _normalise_by_length(_response_log_ratios),
+        _sigmoid_pair_loss,
         name="dpo_len",
         title="Length-normalised DPO, TRL's sigmoid_norm",
         paper="2411.15124",
@@ -399,8 +403,8 @@ ROWS = (
         defaults={"lr": 5e-7},
         aliases=("sigmoid_norm", "sigmoid_len", "ln_dpo", "dpo_norm"),
     ),
-    _method(
-        _log_ratio,
+    _make_preference_method(
+        _response_log_ratios,
         lambda chosen, rejected, options: losses.dpo.dpo(chosen, rejected, options.gamma),
         name="rso_sigmoid_norm",
         title="RSO's sigmoid-norm loss",
@@ -410,8 +414,8 @@ ROWS = (
         options=RSOOptions,
         aliases=("sigmoid_norm", "rso", "rso_sigmoid"),
     ),
-    _method(
-        _log_ratio,
+    _make_preference_method(
+        _response_log_ratios,
         lambda chosen, rejected, options: losses.dpo.hinge(chosen, rejected, options.gamma),
         name="rso_hinge_norm",
         title="RSO's hinge-norm loss",
@@ -421,9 +425,9 @@ ROWS = (
         options=RSOOptions,
         aliases=("hinge_norm", "rso_hinge"),
     ),
-    _method(
-        _logp,
-        _hinge,
+    _make_preference_method(
+        _response_logprobs,
+        _hinge_pair_loss,
         name="slic",
         title="Sequence likelihood calibration",
         paper="2305.10425",
@@ -435,9 +439,9 @@ ROWS = (
         options=SLiCOptions,
         aliases=("hinge_noref", "slic_hf"),
     ),
-    _method(
-        _logp,
-        _sigmoid,
+    _make_preference_method(
+        _response_logprobs,
+        _sigmoid_pair_loss,
         name="cpo",
         title="Contrastive preference optimisation",
         paper="2401.08417",
@@ -448,8 +452,8 @@ ROWS = (
         ),
         options=CPOOptions,
     ),
-    _method(
-        _mean(_logp),
+    _make_preference_method(
+        _normalise_by_length(_response_logprobs),
         lambda chosen, rejected, options: losses.dpo.simpo(
             chosen, rejected, options.beta, options.gamma_ratio * options.beta
         ),
@@ -460,8 +464,8 @@ ROWS = (
         when="Use it when responses differ in length. Use a low `lr`: nothing keeps the policy near its start.",
         options=SimPOOptions,
     ),
-    _method(
-        _log_odds,
+    _make_preference_method(
+        _response_log_odds,
         lambda chosen, rejected, options: options.weight * losses.dpo.orpo(chosen, rejected),
         name="orpo",
         title="Odds ratio preference optimisation",

@@ -11,7 +11,7 @@ from pydantic import Field
 
 from preftune import losses
 from preftune.data.packing.reduction import by_token
-from preftune.data.packing.steps import Per, steps_of_spans
+from preftune.data.packing.steps import SegmentUnit, spans_to_step_labels
 from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord
 from preftune.data.records import Example
 from preftune.errors import UserError
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from preftune.data.packing.batch import Batch
     from preftune.losses.metrics import Metrics
 
-TARGET = "right"
+TARGET_KEY = "right"
 """Key in `token_values` of the probability that a step, or the whole solution, is correct."""
 
 
@@ -46,7 +46,7 @@ class ProcessOptions(Options):
             "learn from marked errors instead of steps: a segment is wrong if a span of one of these kinds overlaps it"
         ),
     )
-    per: Per = Field(
+    per: SegmentUnit = Field(
         "line",
         description=(
             "what a step of an unlabelled response is: a line, sentence or clause; with `spans` also in training"
@@ -65,7 +65,7 @@ class OutcomeOptions(Options):
     freeze: Freeze = False
 
 
-def _right(labels: np.ndarray, neutral: str) -> np.ndarray:
+def _labels_to_probabilities(labels: np.ndarray, neutral: str) -> np.ndarray:
     """Convert step labels to probabilities. A label is 1 right, 0 neutral, -1 wrong, a probability, or NaN for none."""
     values = {"right": 1.0, "wrong": 0.0, "ignore": np.nan}
     return np.where(labels == 0, values[neutral], np.maximum(labels, 0.0))
@@ -78,7 +78,7 @@ def _keep_steps(record: TokenizedRecord, options: ProcessOptions) -> TokenizedRe
     masks = []
     targets = []
     for labels in record.step_labels:
-        right = _right(labels, options.neutral)
+        right = _labels_to_probabilities(labels, options.neutral)
         mask = ~np.isnan(right)
         wrong = np.flatnonzero(right < 0.5)
         if options.until_mistake and not options.spans and len(wrong):
@@ -88,10 +88,10 @@ def _keep_steps(record: TokenizedRecord, options: ProcessOptions) -> TokenizedRe
     kept = [index for index, mask in enumerate(masks) if mask.any()]
     if not kept:
         return "no_steps"
-    return replace(record, loss_mask=tuple(masks), token_values={TARGET: tuple(targets)}).keep(kept)
+    return replace(record, loss_mask=tuple(masks), token_values={TARGET_KEY: tuple(targets)}).keep(kept)
 
 
-def outcomes(record: TokenizedRecord) -> np.ndarray:
+def get_outcome_labels(record: TokenizedRecord) -> np.ndarray:
     """Return the [N] probabilities that the responses are correct: the `label`, or a score from 0 to 1, or NaN."""
     unknown = np.full(len(record.responses), np.nan)
     right = unknown if record.labels is None else record.labels
@@ -101,15 +101,15 @@ def outcomes(record: TokenizedRecord) -> np.ndarray:
 
 def _keep_outcomes(record: TokenizedRecord, options: OutcomeOptions) -> TokenizedRecord | str:
     """Keep the responses with a known outcome, which is the target of all their tokens."""
-    right = outcomes(record)
+    right = get_outcome_labels(record)
     kept = np.flatnonzero(~np.isnan(right)).tolist()
     targets = tuple(np.full(len(ids), value) for ids, value in zip(record.responses, right, strict=True))
     if not kept:
         return "no_outcome"
-    return replace(record, token_values={TARGET: targets}).keep(kept)
+    return replace(record, token_values={TARGET_KEY: targets}).keep(kept)
 
 
-def _from_spans(examples: Sequence[Example], options: ProcessOptions) -> Callable[[Example], Example]:
+def _make_span_converter(examples: Sequence[Example], options: ProcessOptions) -> Callable[[Example], Example]:
     """Return a function that converts an example's error spans to step labels, if `options.spans` is set.
 
     A response counts as annotated if it has spans, or if `meta.spans` names the kinds.
@@ -121,7 +121,7 @@ def _from_spans(examples: Sequence[Example], options: ProcessOptions) -> Callabl
         responses = []
         for response in example.responses:
             if response.spans or response.meta.get("spans") is not None:
-                responses.append(steps_of_spans(response, options.spans, options.per))
+                responses.append(spans_to_step_labels(response, options.spans, options.per))
             else:
                 responses.append(replace(response, steps=()))
         return replace(example, responses=tuple(responses))
@@ -129,14 +129,14 @@ def _from_spans(examples: Sequence[Example], options: ProcessOptions) -> Callabl
     return convert
 
 
-def labelled(examples: Sequence[Example], scoring: Scoring) -> list[Example]:
+def convert_spans_to_step_labels(examples: Sequence[Example], scoring: Scoring) -> list[Example]:
     """Return the examples with the step labels that a trained model expects: from error spans if it used those."""
     options = ProcessOptions.model_validate({"spans": scoring.spans, "per": scoring.per})
-    convert = _from_spans(examples, options)
+    convert = _make_span_converter(examples, options)
     return [convert(example) for example in examples]
 
 
-def at_steps(record: TokenizedRecord) -> TokenizedRecord | str:
+def mask_to_labelled_steps(record: TokenizedRecord) -> TokenizedRecord | str:
     """Return the record with the last tokens of its labelled steps as the loss mask, or the reason it has none."""
     return _keep_steps(record, ProcessOptions.model_validate({}))
 
@@ -161,12 +161,12 @@ def _scores_and_labels(out: Outputs, batch: Batch) -> Tensor:
     import torch
 
     assert out.token_scores is not None
-    return torch.stack([out.token_scores, batch.token_values[TARGET]], 1)
+    return torch.stack([out.token_scores, batch.token_values[TARGET_KEY]], 1)
 
 
-def _loss(out: Outputs, batch: Batch, options: Any) -> tuple[Tensor, Metrics]:
+def _token_classification_loss(out: Outputs, batch: Batch, options: Any) -> tuple[Tensor, Metrics]:
     assert out.token_scores is not None
-    right = batch.token_values[TARGET]
+    right = batch.token_values[TARGET_KEY]
     if out.survey is not None:
         confidence = losses.weak.own_label_weight(options.confidence, out.progress)
         right = losses.weak.confident_labels(right, out.token_scores, out.survey, confidence)
@@ -187,13 +187,13 @@ ROWS = (
         aliases=("prm", "process_reward", "stepwise", "fine_grained"),
         loss=RecordLoss(
             model="reward",
-            function=_loss,
+            function=_token_classification_loss,
             select_responses=_keep_steps,
             reduction=by_token,
             scoring=lambda options: Scoring(steps=options.solution, per=options.per, spans=options.spans),
             token_scores=True,
             check_records=_check_spans,
-            calibrate=_from_spans,
+            calibrate=_make_span_converter,
         ),
     ),
     Method(
@@ -211,7 +211,7 @@ ROWS = (
         aliases=("orm", "outcome_reward", "verifier"),
         loss=RecordLoss(
             model="reward",
-            function=_loss,
+            function=_token_classification_loss,
             select_responses=_keep_outcomes,
             reduction=by_token,
             scoring=lambda options: Scoring(probability=True),

@@ -73,7 +73,7 @@ class ListwiseDPOOptions(Options):
 # ---------------------------------------------------------------- losses
 
 
-def _ranked(out: Outputs, batch: Batch) -> Ranked:
+def _to_ranked(out: Outputs, batch: Batch) -> Ranked:
     assert out.token_logprobs is not None
     order = batch.preference > batch.preference.mT
     return losses.ranking.Ranked(
@@ -81,26 +81,26 @@ def _ranked(out: Outputs, batch: Batch) -> Ranked:
     )
 
 
-def _rrhf(out: Outputs, batch: Batch, options: RRHFOptions) -> tuple[Tensor, Metrics]:
+def _rrhf_loss(out: Outputs, batch: Batch, options: RRHFOptions) -> tuple[Tensor, Metrics]:
     return losses.ranking.rrhf(
-        _ranked(out, batch), options.weight, options.length_exponent, options.sft_reduction == "sum"
+        _to_ranked(out, batch), options.weight, options.length_exponent, options.sft_reduction == "sum"
     )
 
 
-def _pro(out: Outputs, batch: Batch, options: PROOptions) -> tuple[Tensor, Metrics]:
+def _pro_loss(out: Outputs, batch: Batch, options: PROOptions) -> tuple[Tensor, Metrics]:
     ratings = None
     if options.temperatures == "score_gaps" and batch.target_ratings is not None:
         ratings = batch.target_ratings[..., 0]
-    return losses.ranking.pro(_ranked(out, batch), options.sft_weight, ratings)
+    return losses.ranking.pro(_to_ranked(out, batch), options.sft_weight, ratings)
 
 
-def _knowpat(out: Outputs, batch: Batch, options: KnowPATOptions) -> tuple[Tensor, Metrics]:
-    return losses.ranking.knowpat(_ranked(out, batch), options.weight)
+def _knowpat_loss(out: Outputs, batch: Batch, options: KnowPATOptions) -> tuple[Tensor, Metrics]:
+    return losses.ranking.knowpat(_to_ranked(out, batch), options.weight)
 
 
-def _listwise_dpo(out: Outputs, batch: Batch, options: ListwiseDPOOptions) -> tuple[Tensor, Metrics]:
+def _listwise_dpo_loss(out: Outputs, batch: Batch, options: ListwiseDPOOptions) -> tuple[Tensor, Metrics]:
     assert out.reference_logprobs is not None
-    return losses.ranking.listwise_dpo(_ranked(out, batch), out.reference_logprobs, options.beta)
+    return losses.ranking.listwise_dpo(_to_ranked(out, batch), out.reference_logprobs, options.beta)
 
 
 def _keep_for_pro(record: TokenizedRecord, options: PROOptions) -> TokenizedRecord | str:
@@ -118,7 +118,7 @@ def _keep_for_pro(record: TokenizedRecord, options: PROOptions) -> TokenizedReco
     return kept
 
 
-def _first_listwise_loss(records: Sequence[TokenizedRecord], options: Any) -> float:
+def _expected_initial_listwise_loss(records: Sequence[TokenizedRecord], options: Any) -> float:
     """Return the loss at equal rewards: each stage adds the log of the responses left, ln N! in total without ties."""
     below = [record.preference.sum(1) for record in records]
     return sum(math.log1p(count) for counts in below for count in counts) / len(records)
@@ -145,7 +145,7 @@ ROWS = (
         options=RRHFOptions,
         defaults={"lr": 2e-5},
         loss=RecordLoss(
-            function=_rrhf,
+            function=_rrhf_loss,
             select_responses=keep_ordered,  # where annotators compared pairs, the sum is over those pairs
             reduction=by_prompt,
             best_metric=("accuracy", "max"),
@@ -164,7 +164,7 @@ ROWS = (
         options=PROOptions,
         defaults={"lr": 5e-6},
         loss=RecordLoss(
-            function=_pro,
+            function=_pro_loss,
             select_responses=_keep_for_pro,
             reduction=by_prompt,
             best_metric=("accuracy", "max"),
@@ -184,7 +184,7 @@ ROWS = (
         needs=_NEEDS,
         options=KnowPATOptions,
         loss=RecordLoss(
-            function=_knowpat,
+            function=_knowpat_loss,
             select_responses=keep_ranked,
             reduction=by_prompt,
         ),
@@ -203,11 +203,11 @@ ROWS = (
         reference=always,
         defaults={"lr": 1e-6},
         loss=RecordLoss(
-            function=_listwise_dpo,
+            function=_listwise_dpo_loss,
             select_responses=keep_ranked,
             reduction=by_prompt,
             best_metric=("accuracy", "max"),
-            first_loss=_first_listwise_loss,
+            first_loss=_expected_initial_listwise_loss,
         ),
     ),
 )

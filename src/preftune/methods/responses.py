@@ -51,13 +51,13 @@ def keep_ranked(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
     return replace(kept, preference=(kept.scores[:, None] > kept.scores).astype(float))
 
 
-Pairs = Literal["all", "adjacent", "best_vs_rest", "best_vs_worst"]
+PairSelection = Literal["all", "adjacent", "best_vs_rest", "best_vs_worst"]
 
 
 class PairOptions(Options):
     """Settings of all methods that compare pairs of responses."""
 
-    pairs: Pairs = Field(
+    pairs: PairSelection = Field(
         "all",
         description=(
             "which pairs of a prompt's responses are compared: all, neighbours in the ranking, the best with each "
@@ -68,15 +68,15 @@ class PairOptions(Options):
 
 def keep_preferred(record: TokenizedRecord, options: Any) -> TokenizedRecord | str:
     """Keep all responses if any is preferred over another, with the pairs that `options.pairs` selects."""
-    pairs: Pairs = getattr(options, "pairs", "all")
+    pairs: PairSelection = getattr(options, "pairs", "all")
     if pairs != "all":
-        record = replace(record, preference=record.preference * chosen_pairs(record.scores, pairs))
+        record = replace(record, preference=record.preference * build_pair_mask(record.scores, pairs))
     if not record.preference.any():
         return "no_preference"
     return record
 
 
-def chosen_pairs(scores: np.ndarray, pairs: Pairs) -> np.ndarray:
+def build_pair_mask(scores: np.ndarray, pairs: PairSelection) -> np.ndarray:
     """Return the symmetric [N, N] mask of the pairs to compare, from [N] scores (higher is better).
 
     A NaN score is in no pair, except with `all`. Responses are adjacent if no third score lies strictly between theirs,

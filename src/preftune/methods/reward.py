@@ -12,8 +12,14 @@ from pydantic import Field, model_validator
 
 from preftune import losses
 from preftune.config.file import refuse
-from preftune.config.schema import closest
-from preftune.data.annotators import additive, calibrator, ratings_of, shared_items, zscore
+from preftune.config.schema import find_closest
+from preftune.data.annotators import (
+    collect_ratings,
+    count_shared_items,
+    fit_additive_calibration,
+    fit_score_calibrator,
+    fit_zscore_calibration,
+)
 from preftune.data.packing.reduction import by_prompt, by_response
 from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord
 from preftune.data.records import Example
@@ -33,7 +39,7 @@ if TYPE_CHECKING:
 # ---------------------------------------------------------------- options
 
 
-class ImitationOptions(Options):
+class BaseRewardOptions(Options):
     """Settings of all reward models."""
 
     imitation: float = Field(
@@ -53,7 +59,7 @@ class ImitationOptions(Options):
     freeze: Freeze = False
 
     @model_validator(mode="after")
-    def _learns(self) -> ImitationOptions:
+    def _learns(self) -> BaseRewardOptions:
         refuse(
             self.freeze and self.imitation,
             "method.imitation",
@@ -62,7 +68,7 @@ class ImitationOptions(Options):
         return self
 
 
-class AttributeOptions(ImitationOptions):
+class AttributeOptions(BaseRewardOptions):
     """Settings of reward models that can have a head for each attribute."""
 
     attributes: tuple[Annotated[str, Field(min_length=1)], ...] = Field(
@@ -173,7 +179,7 @@ class PointwiseOptions(AttributeOptions):
         return self
 
 
-class ListwiseOptions(ImitationOptions):
+class ListwiseOptions(BaseRewardOptions):
     """Listwise reward model."""
 
     mean_over_stages: bool = Field(
@@ -185,7 +191,7 @@ class ListwiseOptions(ImitationOptions):
 # ---------------------------------------------------------------- response selection
 
 
-def _with_ratings(record: TokenizedRecord, options: AttributeOptions) -> TokenizedRecord | str:
+def _keep_rated(record: TokenizedRecord, options: AttributeOptions) -> TokenizedRecord | str:
     """Keep the responses with a target rating. If they have no order, their scores are the weighted mean ratings."""
     unrated = np.full(len(record.responses), np.nan)
     columns = [record.ratings.get(name, unrated) for name in options.attributes]
@@ -198,7 +204,7 @@ def _with_ratings(record: TokenizedRecord, options: AttributeOptions) -> Tokeniz
         return "no_score"
     scores = record.scores
     if np.isnan(scores).all():
-        weight = known * np.array(_scoring(options).weights or _weights(options))
+        weight = known * np.array(_build_scoring(options).weights or _head_loss_weights(options))
         weighted_sum = (np.nan_to_num(rated) * weight).sum(1)
         total_weight = np.abs(weight).sum(1)
         scores = np.divide(weighted_sum, total_weight, out=unrated.copy(), where=total_weight > 0)
@@ -209,7 +215,7 @@ def _keep_pairs(record: TokenizedRecord, options: RewardOptions) -> TokenizedRec
     """Select as `keep_preferred` does. With attributes, keep the rated responses if two differ in any attribute."""
     if not options.attributes:
         return keep_preferred(record, options)
-    kept = _with_ratings(record, options)
+    kept = _keep_rated(record, options)
     if isinstance(kept, str) or kept.target_ratings is None:
         return kept
     ratings_differ = (kept.target_ratings[:, None] > kept.target_ratings[None, :]).any()
@@ -224,10 +230,10 @@ def _keep_pairs(record: TokenizedRecord, options: RewardOptions) -> TokenizedRec
 def _check_attributes(examples: Sequence[Example], options: AttributeOptions) -> None:
     if not options.attributes:
         return
-    scored = sorted(name for name in ratings_of(examples) if name is not None)
+    scored = sorted(name for name in collect_ratings(examples) if name is not None)
     for name in options.attributes:
         if name not in scored:
-            suggestion = closest(name, scored)
+            suggestion = find_closest(name, scored)
             if suggestion:
                 fix = t("Did you mean {near}?", suggestion)
             else:
@@ -263,31 +269,33 @@ def _check_ratings(examples: Sequence[Example], options: PointwiseOptions) -> No
         raise UserError(
             "no record names its annotator", where=where, fix=t("Give records an `annotator`, or {fix}", fix)
         )
-    if options.annotators == "additive" and not any(shared_items(ratings) for ratings in ratings_of(examples).values()):
+    if options.annotators == "additive" and not any(
+        count_shared_items(ratings) for ratings in collect_ratings(examples).values()
+    ):
         what = "no response is scored by two annotators, which `annotators: additive` needs to compare them"
         raise UserError(what, where=where, fix=t("Use zscore, or {fix}", fix))
 
 
-def _calibrate(examples: Sequence[Example], options: PointwiseOptions) -> Callable[[Example], Example]:
+def _make_annotator_calibrator(examples: Sequence[Example], options: PointwiseOptions) -> Callable[[Example], Example]:
     """Return a function that corrects an example's ratings for annotator bias."""
     if options.annotators == "none":
         return lambda example: example
     if options.annotators == "additive":
-        return calibrator(examples, additive)
+        return fit_score_calibrator(examples, fit_additive_calibration)
     if options.shrinkage is None:
-        return calibrator(examples, zscore)
-    return calibrator(examples, partial(zscore, shrinkage=options.shrinkage))
+        return fit_score_calibrator(examples, fit_zscore_calibration)
+    return fit_score_calibrator(examples, partial(fit_zscore_calibration, shrinkage=options.shrinkage))
 
 
 # ---------------------------------------------------------------- losses
 
 
-def _weights(options: AttributeOptions) -> list[float]:
+def _head_loss_weights(options: AttributeOptions) -> list[float]:
     """Return the weight of each head's loss."""
     return [options.weights.get(name, 1.0) for name in options.attributes] or [1.0]
 
 
-def _scoring(options: AttributeOptions) -> Scoring:
+def _build_scoring(options: AttributeOptions) -> Scoring:
     """Return how the heads are combined into one score."""
     safety = getattr(options, "safety", None)
     threshold = getattr(options, "safety_threshold", None) or Scoring.threshold
@@ -297,7 +305,7 @@ def _scoring(options: AttributeOptions) -> Scoring:
     return Scoring(options.attributes, weights, safety=safety, threshold=threshold)
 
 
-def _over_heads(
+def _sum_head_losses(
     out: Outputs, options: AttributeOptions, head_loss: Callable[[Tensor, int], tuple[Tensor, Metrics]]
 ) -> tuple[Tensor, Metrics]:
     """Compute Σ_a w_a L_a over the heads, with L_a = `head_loss`([G, N] rewards of head a, a).
@@ -310,11 +318,11 @@ def _over_heads(
         rewards = rewards.unsqueeze(2)
     results = [head_loss(rewards[..., head], head) for head in range(rewards.shape[2])]
     head_losses, head_metrics = zip(*results, strict=True)
-    total = sum(weight * loss for weight, loss in zip(_weights(options), head_losses, strict=True))
+    total = sum(weight * loss for weight, loss in zip(_head_loss_weights(options), head_losses, strict=True))
     merged: Metrics = {}
     for name in head_metrics[0]:
-        numerator = _sum(metrics[name][0] for metrics in head_metrics)
-        denominator = _sum(metrics[name][1] for metrics in head_metrics)
+        numerator = _sum_tensors(metrics[name][0] for metrics in head_metrics)
+        denominator = _sum_tensors(metrics[name][1] for metrics in head_metrics)
         merged[name] = (numerator, denominator)
     if len(head_metrics) > 1:
         for attribute, metrics in zip(options.attributes, head_metrics, strict=True):
@@ -323,13 +331,13 @@ def _over_heads(
     return total, merged
 
 
-def _sum(values: Iterable[Tensor]) -> Tensor:
+def _sum_tensors(values: Iterable[Tensor]) -> Tensor:
     first, *rest = values
     return sum(rest, start=first)
 
 
-def _with_sft(
-    result: tuple[Tensor, Metrics], out: Outputs, batch: Batch, options: ImitationOptions
+def _add_sft_loss(
+    result: tuple[Tensor, Metrics], out: Outputs, batch: Batch, options: BaseRewardOptions
 ) -> tuple[Tensor, Metrics]:
     """Add the SFT loss on the best response, and its metrics, if `options.imitation` is set."""
     if not options.imitation:
@@ -341,11 +349,13 @@ def _with_sft(
     return result[0] + options.imitation * nll, result[1] | metrics
 
 
-def _imitates(options: ImitationOptions) -> bool:
+def _uses_sft_loss(options: BaseRewardOptions) -> bool:
     return options.imitation > 0
 
 
-def _pairwise(formula: Formula, out: Outputs, batch: Batch, options: RewardOptions) -> tuple[Tensor, Metrics]:
+def _pairwise_reward_loss(
+    formula: Formula, out: Outputs, batch: Batch, options: RewardOptions
+) -> tuple[Tensor, Metrics]:
     strength = None
     if options.margin == "given" and batch.margin is not None:
         strength = batch.margin
@@ -370,30 +380,30 @@ def _pairwise(formula: Formula, out: Outputs, batch: Batch, options: RewardOptio
             formula=lambda chosen, rejected: formula(chosen, rejected, options),
         )
 
-    return _with_sft(_over_heads(out, options, head_loss), out, batch, options)
+    return _add_sft_loss(_sum_head_losses(out, options, head_loss), out, batch, options)
 
 
-def _with_formula(formula: Formula) -> LossFunction:
+def _make_pairwise_loss(formula: Formula) -> LossFunction:
     """Return the pairwise loss with this formula for the rewards of a pair."""
-    return partial(_pairwise, formula)
+    return partial(_pairwise_reward_loss, formula)
 
 
-def _pointwise(out: Outputs, batch: Batch, options: PointwiseOptions) -> tuple[Tensor, Metrics]:
+def _pointwise_reward_loss(out: Outputs, batch: Batch, options: PointwiseOptions) -> tuple[Tensor, Metrics]:
     rated = batch.target_ratings
     assert rated is not None
 
     def head_loss(rewards: Tensor, head: int) -> tuple[Tensor, Metrics]:
         return losses.single.squared_error(rewards, rated[..., head], batch.response_weight)
 
-    return _with_sft(_over_heads(out, options, head_loss), out, batch, options)
+    return _add_sft_loss(_sum_head_losses(out, options, head_loss), out, batch, options)
 
 
-def _listwise(out: Outputs, batch: Batch, options: ListwiseOptions) -> tuple[Tensor, Metrics]:
+def _listwise_reward_loss(out: Outputs, batch: Batch, options: ListwiseOptions) -> tuple[Tensor, Metrics]:
     assert out.rewards is not None
     result = losses.ranking.reward_listwise(
         out.rewards, batch.preference > 0, batch.prompt_weight, options.mean_over_stages
     )
-    return _with_sft(result, out, batch, options)
+    return _add_sft_loss(result, out, batch, options)
 
 
 ROWS = (
@@ -411,13 +421,15 @@ ROWS = (
         defaults={"lr": 1e-5},
         loss=RecordLoss(
             model="reward",
-            function=_with_formula(lambda chosen, rejected, options: losses.pairwise.bradley_terry(chosen, rejected)),
-            with_formula=_with_formula,
+            function=_make_pairwise_loss(
+                lambda chosen, rejected, options: losses.pairwise.bradley_terry(chosen, rejected)
+            ),
+            with_formula=_make_pairwise_loss,
             select_responses=_keep_pairs,
             reduction=by_prompt,
             best_metric=("accuracy", "max"),
-            scoring=_scoring,
-            language_head=_imitates,
+            scoring=_build_scoring,
+            language_head=_uses_sft_loss,
             check_records=_check_pairs,
         ),
     ),
@@ -434,13 +446,13 @@ ROWS = (
         defaults={"lr": 1e-5},
         loss=RecordLoss(
             model="reward",
-            function=_pointwise,
-            select_responses=_with_ratings,
+            function=_pointwise_reward_loss,
+            select_responses=_keep_rated,
             reduction=by_response,
-            scoring=_scoring,
-            language_head=_imitates,
+            scoring=_build_scoring,
+            language_head=_uses_sft_loss,
             check_records=_check_ratings,
-            calibrate=_calibrate,
+            calibrate=_make_annotator_calibrator,
         ),
     ),
     Method(
@@ -453,11 +465,11 @@ ROWS = (
         defaults={"lr": 1e-5},
         loss=RecordLoss(
             model="reward",
-            function=_listwise,
+            function=_listwise_reward_loss,
             select_responses=keep_ranked,
             reduction=by_prompt,
             best_metric=("accuracy", "max"),
-            language_head=_imitates,
+            language_head=_uses_sft_loss,
         ),
     ),
 )

@@ -17,18 +17,26 @@ from preftune.config.file import Section, refuse
 from preftune.config.rollout import RolloutConfig, SamplingRunConfig
 from preftune.config.run import Positive
 from preftune.data.records import Example, Response
-from preftune.judges.selection import Selected, choose, finished, pairs, raft, rso, top
+from preftune.judges.selection import (
+    SelectionResult,
+    build_preference_pairs,
+    drop_unfinished,
+    make_rso_chooser,
+    make_top_k_chooser,
+    select_by_raft,
+    select_responses,
+)
 from preftune.language import t
 from preftune.methods.method import Method
 from preftune.methods.record_loss import always
 
-JUDGED = "judged"
+RAW_SCORE_KEY = "judged"
 """Key in a response's `meta` of the judge's raw score, if `score` includes a KL penalty."""
 
 
-def judged(response: Response) -> float:
+def get_raw_score(response: Response) -> float:
     """Return the judge's raw score of a response, without any KL penalty; NaN if it could not be scored."""
-    score = response.meta.get(JUDGED, response.score)
+    score = response.meta.get(RAW_SCORE_KEY, response.score)
     return math.nan if score is None else float(score)
 
 
@@ -41,15 +49,15 @@ class RoundOptions(Section):
         return 0.0
 
     @abstractmethod
-    def select(self, examples: Sequence[Example], seed: int) -> Selected:
+    def select(self, examples: Sequence[Example], seed: int) -> SelectionResult:
         """Select training records from scored ones."""
 
     @abstractmethod
-    def trained_by(self) -> tuple[str, dict[str, Any]]:
+    def get_training_method(self) -> tuple[str, dict[str, Any]]:
         """Return the name and settings of the method that trains on the selected records."""
 
 
-class BestOptions(RoundOptions):
+class BestOfNOptions(RoundOptions):
     """Settings of Best-of-N."""
 
     k: Positive = Field(1, description="how many of the best responses to each prompt to train on")
@@ -59,25 +67,25 @@ class BestOptions(RoundOptions):
         {}, description="settings of the method that trains on the selected responses (`sft`)"
     )
 
-    def select(self, examples: Sequence[Example], seed: int) -> Selected:
+    def select(self, examples: Sequence[Example], seed: int) -> SelectionResult:
         """Select the `k` best responses to each prompt."""
         if self.only_finished:
-            examples = finished(examples)
-        selected = choose(examples, self._good_enough)
-        return selected.among(choose(selected.examples, top(self.k)))
+            examples = drop_unfinished(examples)
+        selected = select_responses(examples, self._select_above_minimum)
+        return selected.among(select_responses(selected.examples, make_top_k_chooser(self.k)))
 
-    def _good_enough(self, example: Example, scores: object) -> Sequence[int]:
+    def _select_above_minimum(self, example: Example, scores: object) -> Sequence[int]:
         """Return the indices of the responses whose raw score is `at_least` or higher."""
         if self.at_least is None:
             return list(range(len(example.responses)))
-        return [index for index, response in enumerate(example.responses) if judged(response) >= self.at_least]
+        return [index for index, response in enumerate(example.responses) if get_raw_score(response) >= self.at_least]
 
-    def trained_by(self) -> tuple[str, dict[str, Any]]:
+    def get_training_method(self) -> tuple[str, dict[str, Any]]:
         """Return supervised fine-tuning and its settings."""
         return "sft", {"responses": "all", "turns": "last", **self.objective}
 
 
-class RaftOptions(BestOptions):
+class RaftOptions(BestOfNOptions):
     """Settings of RAFT."""
 
     ranking: Literal["local", "global"] = Field(
@@ -94,14 +102,14 @@ class RaftOptions(BestOptions):
         """The setting `kl`."""
         return self.kl
 
-    def select(self, examples: Sequence[Example], seed: int) -> Selected:
+    def select(self, examples: Sequence[Example], seed: int) -> SelectionResult:
         """Select the best responses to each prompt (local ranking), or of the whole round (global ranking)."""
         if self.ranking == "local":
             return super().select(examples, seed)
         if self.only_finished:
-            examples = finished(examples)
-        selected = raft(examples, self.share)
-        return selected.among(choose(selected.examples, self._good_enough))
+            examples = drop_unfinished(examples)
+        selected = select_by_raft(examples, self.share)
+        return selected.among(select_responses(selected.examples, self._select_above_minimum))
 
     @model_validator(mode="after")
     def _check(self) -> RaftOptions:
@@ -133,14 +141,14 @@ class RSORoundOptions(RoundOptions):
     only_finished: bool = Field(True, description="ignore responses that were cut off at `max_new_tokens`")
     objective: dict[str, Any] = Field({}, description="settings of the method in `loss`")
 
-    def select(self, examples: Sequence[Example], seed: int) -> Selected:
+    def select(self, examples: Sequence[Example], seed: int) -> SelectionResult:
         """Select pairs of accepted responses."""
         if self.only_finished:
-            examples = finished(examples)
-        accepted = choose(examples, rso(self.count, self.beta, seed))
-        return accepted.among(pairs(accepted.examples, self.how, seed))
+            examples = drop_unfinished(examples)
+        accepted = select_responses(examples, make_rso_chooser(self.count, self.beta, seed))
+        return accepted.among(build_preference_pairs(accepted.examples, self.how, seed))
 
-    def trained_by(self) -> tuple[str, dict[str, Any]]:
+    def get_training_method(self) -> tuple[str, dict[str, Any]]:
         """Return the method in `loss` and its settings."""
         return self.loss, self.objective
 
@@ -196,7 +204,7 @@ ROWS = (
             "`start: first` it is Llama 2's rejection sampling (2307.09288). The policy can exploit errors of the "
             "judge, as in reinforcement learning."
         ),
-        options=BestOptions,
+        options=BestOfNOptions,
         defaults={"rounds": 1, "pool": "all", "start": "first", "lr": 2e-5},
         aliases=("best_of_n", "rejection_sampling", "rejection"),
     ),

@@ -55,17 +55,17 @@ MAX_EXPONENT = 20.0
 """Largest |score / temperature| for exp_score: beyond it one response would outweigh all others of a step."""
 
 
-def _keep(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
+def _select_sft_responses(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
     if options.responses == "all":
         kept = keep_desirable(record, options)
     else:
         kept = keep_best(record, options)
     if options.weights == "none" or isinstance(kept, str):
         return kept
-    return _weighted(kept, options)
+    return _weight_by_score(kept, options)
 
 
-def _weighted(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
+def _weight_by_score(record: TokenizedRecord, options: SFTOptions) -> TokenizedRecord | str:
     """Weight the responses by score and drop those of weight 0. Raises UserError if a score cannot be a weight."""
     scores = record.ratings.get(SCORE, record.ratings.get("overall"))
     if scores is None or not np.isfinite(scores).all():
@@ -120,7 +120,7 @@ def _warn_about_ignored_scores(records: Sequence[TokenizedRecord], options: SFTO
     return None
 
 
-def _sft(out: Outputs, batch: Batch, options: SFTOptions) -> tuple[Tensor, Metrics]:
+def _sft_loss(out: Outputs, batch: Batch, options: SFTOptions) -> tuple[Tensor, Metrics]:
     assert out.token_logprobs is not None
     return losses.single.negative_log_likelihood(out.token_logprobs, batch.token_weight)
 
@@ -140,8 +140,8 @@ ROWS = (
         options=SFTOptions,
         defaults={"lr": 2e-5},
         loss=RecordLoss(
-            function=_sft,
-            select_responses=_keep,
+            function=_sft_loss,
+            select_responses=_select_sft_responses,
             reduction=by_token,
             advise=_warn_about_ignored_scores,
             every_turn=lambda options: options.turns == "all" and options.weights == "none",

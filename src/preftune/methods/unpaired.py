@@ -53,7 +53,7 @@ class KTOOptions(Options):
         return self
 
 
-def labels_of(record: TokenizedRecord, options: KTOOptions) -> np.ndarray:
+def derive_kto_labels(record: TokenizedRecord, options: KTOOptions) -> np.ndarray:
     """Return [N] labels: 1 desirable, 0 undesirable, NaN neither.
 
     These are the record's labels if it has any, else derived from scores by `threshold`, else from preferences.
@@ -61,11 +61,11 @@ def labels_of(record: TokenizedRecord, options: KTOOptions) -> np.ndarray:
     if record.labels is not None:
         return record.labels
     if options.threshold is None:
-        return _from_pairs(record.preference)
-    return _from_scores(record, options.threshold, options.dead_band or 0.0)
+        return _labels_from_pairs(record.preference)
+    return _labels_from_scores(record, options.threshold, options.dead_band or 0.0)
 
 
-def _from_scores(record: TokenizedRecord, threshold: float, band: float) -> np.ndarray:
+def _labels_from_scores(record: TokenizedRecord, threshold: float, band: float) -> np.ndarray:
     """Derive labels from the plain score, or else the overall one. A score equal to the threshold is undesirable."""
     unscored = np.full(len(record.responses), np.nan)
     plain = record.ratings.get(SCORE, unscored)
@@ -78,7 +78,7 @@ def _from_scores(record: TokenizedRecord, threshold: float, band: float) -> np.n
     return np.select([score > threshold + band, low], [1.0, 0.0], np.nan)
 
 
-def _from_pairs(preference: np.ndarray) -> np.ndarray:
+def _labels_from_pairs(preference: np.ndarray) -> np.ndarray:
     """Label responses that only win as desirable and those that only lose as undesirable; the rest get no label."""
     beats = preference > preference.T
     wins = beats.any(1)
@@ -88,7 +88,7 @@ def _from_pairs(preference: np.ndarray) -> np.ndarray:
 
 def keep_labelled(record: TokenizedRecord, options: KTOOptions) -> TokenizedRecord | str:
     """Keep the responses that have a label, or for which one can be derived."""
-    labels = labels_of(record, options)
+    labels = derive_kto_labels(record, options)
     known = np.flatnonzero(~np.isnan(labels))
     if not len(known):
         return "no_label"
@@ -98,7 +98,7 @@ def keep_labelled(record: TokenizedRecord, options: KTOOptions) -> TokenizedReco
 # ---------------------------------------------------------------- the KL baseline z_0
 
 
-def mismatched(records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
+def build_mismatched_pairs(records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
     """Pair each prompt of the step with another record's responses: those of the next record, as in the paper.
 
     A record is skipped if it has the same prompt or shares a response with it. Records that no other prompt has taken
@@ -133,12 +133,12 @@ def mismatched(records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
             truncated = tuple(response[: longest - len(record.prompt)] for response in records[j].responses)
             if responses_by_prompt[prompts[i]].isdisjoint(response.tobytes() for response in truncated):
                 taken[j] = True
-                pairs.append(_unjudged(record, truncated))
+                pairs.append(_make_unlabelled_record(record, truncated))
                 break
     return pairs
 
 
-def _unjudged(record: TokenizedRecord, responses: tuple[np.ndarray, ...]) -> TokenizedRecord:
+def _make_unlabelled_record(record: TokenizedRecord, responses: tuple[np.ndarray, ...]) -> TokenizedRecord:
     """Return the record's prompt with these responses, without scores or labels."""
     n = len(responses)
     return TokenizedRecord(
@@ -146,7 +146,7 @@ def _unjudged(record: TokenizedRecord, responses: tuple[np.ndarray, ...]) -> Tok
     )
 
 
-def _log_ratio(out: Outputs, batch: Batch) -> Tensor:
+def _sum_log_ratios(out: Outputs, batch: Batch) -> Tensor:
     """Return the sum of the responses' log-ratios and their count, [1, 2]."""
     assert out.token_logprobs is not None and out.reference_logprobs is not None
     log_ratio = batch.per_response(out.token_logprobs) - out.reference_logprobs
@@ -156,7 +156,7 @@ def _log_ratio(out: Outputs, batch: Batch) -> Tensor:
     return sums
 
 
-def _mean(sums: Tensor) -> float:
+def _mean_from_sums(sums: Tensor) -> float:
     total, count = sums.sum(0).tolist()
     return total / count if count else 0.0
 
@@ -164,7 +164,7 @@ def _mean(sums: Tensor) -> float:
 # ---------------------------------------------------------------- the method
 
 
-def _kto(out: Outputs, batch: Batch, options: KTOOptions) -> tuple[Tensor, Metrics]:
+def _kto_loss(out: Outputs, batch: Batch, options: KTOOptions) -> tuple[Tensor, Metrics]:
     assert out.token_logprobs is not None and out.reference_logprobs is not None
     assert out.survey is not None and batch.labels is not None
     logp = batch.per_response(out.token_logprobs)
@@ -185,20 +185,20 @@ def _check_threshold(examples: Sequence[Example], options: KTOOptions) -> None:
     )
 
 
-def _counts(records: Sequence[TokenizedRecord]) -> tuple[int, int]:
+def _count_labels(records: Sequence[TokenizedRecord]) -> tuple[int, int]:
     """Count the desirable and the undesirable responses."""
     labels = np.concatenate([record.labels for record in records if record.labels is not None])
     return int((labels == 1).sum()), int((labels == 0).sum())
 
 
-def _first_loss(records: Sequence[TokenizedRecord], options: KTOOptions) -> float:
-    good, bad = _counts(records)
+def _expected_initial_loss(records: Sequence[TokenizedRecord], options: KTOOptions) -> float:
+    good, bad = _count_labels(records)
     return 0.5 * (options.desirable_weight * good + options.undesirable_weight * bad) / (good + bad)
 
 
-def balance(records: Sequence[TokenizedRecord], options: KTOOptions) -> str | None:
+def advise_on_label_balance(records: Sequence[TokenizedRecord], options: KTOOptions) -> str | None:
     """Return advice if the weighted ratio of desirable to undesirable responses is not 1 to 1.5 (arXiv:2402.01306)."""
-    good, bad = _counts(records)
+    good, bad = _count_labels(records)
     counts = t("{good} desirable and {bad} undesirable responses", good, bad)
     if not good or not bad:
         return t("{counts}: KTO needs both kinds to learn the difference; add records of the other kind.", counts)
@@ -234,13 +234,13 @@ ROWS: tuple[Method, ...] = (
         reference=always,
         defaults={"lr": 1e-6},
         loss=RecordLoss(
-            function=_kto,
+            function=_kto_loss,
             select_responses=keep_labelled,
             reduction=by_response,
-            first_loss=_first_loss,
-            survey=Survey(_log_ratio, _mean, mismatched),
+            first_loss=_expected_initial_loss,
+            survey=Survey(_sum_log_ratios, _mean_from_sums, build_mismatched_pairs),
             min_prompts_per_step=2,
-            advise=balance,
+            advise=advise_on_label_balance,
             check_records=_check_threshold,
         ),
     ),

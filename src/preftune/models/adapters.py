@@ -14,53 +14,56 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.packages import import_package
 
-CONFIG = "adapter_config.json"
-WEIGHTS = "adapter_model.safetensors"
-BASE = "base"
+ADAPTER_CONFIG_FILE = "adapter_config.json"
+ADAPTER_WEIGHTS_FILE = "adapter_model.safetensors"
+BASE_MODEL_FOLDER = "base"
 """Subfolder of an adapter with the model that it was trained on, if that was not a full model on disk."""
 
 
 def is_adapter(folder: Path) -> bool:
     """Return whether the folder holds an adapter and no full model."""
-    if not (folder / CONFIG).is_file():
+    if not (folder / ADAPTER_CONFIG_FILE).is_file():
         return False
     return not any((*folder.glob("model*.safetensors"), *folder.glob("pytorch_model*.bin")))
 
 
-def _setting(folder: Path, key: str) -> Any:
+def _read_adapter_setting(folder: Path, key: str) -> Any:
     try:
-        return json.loads((folder / CONFIG).read_text(encoding="utf-8")).get(key)
+        return json.loads((folder / ADAPTER_CONFIG_FILE).read_text(encoding="utf-8")).get(key)
     except (OSError, ValueError, AttributeError) as error:
         raise UserError(
-            t("this adapter's config cannot be read: {error}", str(error).splitlines()[0]), where=str(folder / CONFIG)
+            t("this adapter's config cannot be read: {error}", str(error).splitlines()[0]),
+            where=str(folder / ADAPTER_CONFIG_FILE),
         ) from error
 
 
-def base_name(folder: Path) -> str:
+def read_base_model_name(folder: Path) -> str:
     """Return the name or path of the adapter's base model. Raises UserError if the adapter names none.
 
     A path relative to the adapter's folder is made absolute.
     """
-    name = _setting(folder, "base_model_name_or_path")
+    name = _read_adapter_setting(folder, "base_model_name_or_path")
     if not isinstance(name, str) or not name:
         what = "the adapter names no base model"
         raise UserError(
-            what, where=str(folder / CONFIG), fix="Set `base_model_name_or_path` to the model that it was trained on."
+            what,
+            where=str(folder / ADAPTER_CONFIG_FILE),
+            fix="Set `base_model_name_or_path` to the model that it was trained on.",
         )
-    local = folder / BASE
+    local = folder / BASE_MODEL_FOLDER
     if not local.is_dir():
         local = folder / Path(name).expanduser()
     if local.resolve() == folder.resolve():
-        raise UserError("the adapter names itself as its base model", where=str(folder / CONFIG))
+        raise UserError("the adapter names itself as its base model", where=str(folder / ADAPTER_CONFIG_FILE))
     return str(local) if local.exists() else name
 
 
-def classifies(folder: Path) -> bool:
+def is_classifier_adapter(folder: Path) -> bool:
     """Return whether it is the adapter of a sequence classifier, such as a reward model."""
-    return _setting(folder, "task_type") == "SEQ_CLS"
+    return _read_adapter_setting(folder, "task_type") == "SEQ_CLS"
 
 
-def shapes(file: Path) -> dict[str, list[int]]:
+def read_tensor_shapes(file: Path) -> dict[str, list[int]]:
     """Read the name and shape of every tensor from the header of a safetensors file."""
     with safe_open(file, framework="pt") as tensors:
         return {name: tensors.get_slice(name).get_shape() for name in tensors.keys()}  # noqa: SIM118
@@ -68,19 +71,19 @@ def shapes(file: Path) -> dict[str, list[int]]:
 
 def require_weights(folder: Path) -> None:
     """Raise UserError if the adapter has no safetensors weights."""
-    if (folder / WEIGHTS).is_file():
+    if (folder / ADAPTER_WEIGHTS_FILE).is_file():
         return
     if (folder / "adapter_model.bin").is_file():
         what = "the adapter's weights are a pickle (adapter_model.bin), and reading one can run code"
         raise UserError(
             what, where=str(folder), fix="Save it again with peft's `save_pretrained`, which writes safetensors."
         )
-    raise UserError(t("the adapter's folder has no {file}", WEIGHTS), where=str(folder))
+    raise UserError(t("the adapter's folder has no {file}", ADAPTER_WEIGHTS_FILE), where=str(folder))
 
 
-def head(folder: Path) -> tuple[str, int]:
+def find_adapter_score_head(folder: Path) -> tuple[str, int]:
     """Return the name and label count of the score head saved with the adapter. Raises UserError if there is none."""
-    for name, shape in shapes(folder / WEIGHTS).items():
+    for name, shape in read_tensor_shapes(folder / ADAPTER_WEIGHTS_FILE).items():
         module = name.removesuffix(".weight").rpartition(".")[2]
         if module in {"score", "classifier"} and len(shape) == 2:
             return module, shape[0]
@@ -90,7 +93,7 @@ def head(folder: Path) -> tuple[str, int]:
     )
 
 
-def merge(model: Any, folder: Path) -> Any:
+def merge_adapter(model: Any, folder: Path) -> Any:
     """Merge the adapter into the model's weights in place, and return the plain transformers model.
 
     Raises UserError if the adapter cannot be merged (prompt tuning, for instance) or does not fit this model.
@@ -101,10 +104,13 @@ def merge(model: Any, folder: Path) -> Any:
             adapted = peft.PeftModel.from_pretrained(model, str(folder))
         if not hasattr(adapted, "merge_and_unload") or not hasattr(adapted.base_model, "merge_adapter"):
             raise UserError(
-                t("an adapter of type {kind} cannot be merged into weights", _setting(folder, "peft_type")),
+                t(
+                    "an adapter of type {kind} cannot be merged into weights",
+                    _read_adapter_setting(folder, "peft_type"),
+                ),
                 where=str(folder),
             )
-        saved = set(shapes(folder / WEIGHTS))
+        saved = set(read_tensor_shapes(folder / ADAPTER_WEIGHTS_FILE))
         expected = set(peft.get_peft_model_state_dict(adapted, save_embedding_layers=False))
         unexpected = saved - expected - set(adapted.state_dict())
         mismatched = sorted(unexpected) + sorted(expected - saved)
@@ -115,7 +121,7 @@ def merge(model: Any, folder: Path) -> Any:
                 mismatched[0],
             )
             raise UserError(what, where=str(folder), fix="Check `base_model_name_or_path` in its adapter_config.json.")
-        untie(adapted.get_base_model())
+        untie_adapted_embeddings(adapted.get_base_model())
         return adapted.merge_and_unload().requires_grad_(True)  # peft had frozen it
     except UserError:
         raise
@@ -124,7 +130,7 @@ def merge(model: Any, folder: Path) -> Any:
         raise UserError(t("the adapter does not fit its base model: {error}", text), where=str(folder)) from error
 
 
-def untie(model: Any) -> None:
+def untie_adapted_embeddings(model: Any) -> None:
     """Untie the language head from the input embeddings if an adapter changes either: the updates would differ."""
     head = model.get_output_embeddings()
     embeddings = model.get_input_embeddings()

@@ -21,23 +21,23 @@ import torch.nn.functional as F
 from torch import Tensor
 from transformers import AttentionInterface, AttentionMaskInterface
 
-from preftune.data.packing.batch import Layout, on_device
-from preftune.models.cpu import faster
+from preftune.data.packing.batch import PackedLayout, move_to_device
+from preftune.models.cpu import with_cpu_kernel
 from preftune.models.fused import GPUS
 from preftune.runs.sequence import SequenceGroup
 
-NAME = "preftune_tree"
+PACKED_ATTENTION_NAME = "preftune_tree"
 BLOCK = 128
 """Number of queries, and of keys, in a FlexAttention block."""
-_SHARED = -1
+_SHARED_PREFIX_RECORD = -1
 """Record index of the tokens in the prefix that all prompts share."""
-_REFUSED = ("position_bias", "head_mask", "cache", "alibi")
+_UNSUPPORTED_OPTIONS = ("position_bias", "head_mask", "cache", "alibi")
 
 
 class PackedPlan:
     """The attention pattern of one packed row: built once and used by every layer."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: PackedLayout) -> None:
         self.layout = layout
         self._block_masks: dict[int | None, Any] = {}
 
@@ -65,13 +65,13 @@ class PackedPlan:
             record, position, branch = _row_coordinates(self.layout, device)
 
             def visible(b: Tensor, h: Tensor, q: Tensor, k: Tensor) -> Tensor:
-                mask = (record[q] == record[k]) | (record[k] == _SHARED)
+                mask = (record[q] == record[k]) | (record[k] == _SHARED_PREFIX_RECORD)
                 mask = mask & (position[q] >= position[k]) & ((branch[k] == 0) | (branch[q] == branch[k]))
                 if window is None:
                     return mask
                 return mask & (position[q] - position[k] < window)
 
-            blocks = [on_device(x, device)[None, None] for x in visible_blocks(self.layout, window)]
+            blocks = [move_to_device(x, device)[None, None] for x in find_visible_blocks(self.layout, window)]
             options: dict[str, Any] = {
                 "BLOCK_SIZE": BLOCK,
                 "mask_mod": visible,
@@ -82,7 +82,7 @@ class PackedPlan:
 
 
 @dataclass(frozen=True)
-class SplitPlan:
+class SequenceParallelPlan:
     """Sequence-parallel attention (Ulysses): tokens are sharded over `group`, and each process computes some heads."""
 
     plan: PackedPlan
@@ -118,7 +118,7 @@ class SplitPlan:
         return self.group.exchange(out, 1, 0, heads)
 
 
-def _row_coordinates(layout: Layout, device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
+def _row_coordinates(layout: PackedLayout, device: torch.device) -> tuple[Tensor, Tensor, Tensor]:
     """Return the record, position and branch (0 is the prompt) of every token in the row, each [T]."""
     sizes = [(prompt, *responses) for prompt, responses in layout.records]
     record = np.repeat(np.arange(len(sizes)), layout.lengths)
@@ -129,18 +129,20 @@ def _row_coordinates(layout: Layout, device: torch.device) -> tuple[Tensor, Tens
     position = np.concatenate(positions)
     branch = np.concatenate([np.repeat(np.arange(len(size)), size) for size in sizes])
     gathered = [layout.gathered(torch.from_numpy(values)) for values in (record, position, branch)]
-    gathered[0][: layout.shared] = _SHARED
-    moved = [on_device(values.numpy(), device) for values in gathered]
+    gathered[0][: layout.shared] = _SHARED_PREFIX_RECORD
+    moved = [move_to_device(values.numpy(), device) for values in gathered]
     return moved[0], moved[1], moved[2]
 
 
 @functools.lru_cache(maxsize=2)
-def plan_of(layout: Layout) -> PackedPlan:
+def get_attention_plan(layout: PackedLayout) -> PackedPlan:
     """Return the plan of a row, cached so that policy, critic and reference share it."""
     return PackedPlan(layout)
 
 
-def visible_blocks(layout: Layout, window: int | None) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
+def find_visible_blocks(
+    layout: PackedLayout, window: int | None
+) -> tuple[np.ndarray, np.ndarray, np.ndarray, np.ndarray]:
     """Return the key blocks that each query block sees partially, and those that it sees fully.
 
     The result is the [Q] counts and [Q, K] indices of the partial blocks, then those of the full blocks. It is computed
@@ -190,20 +192,20 @@ def _list_blocks(mask: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return mask.sum(1, dtype=np.int32), np.argsort(~mask, 1, kind="stable").astype(np.int32)
 
 
-def _example(dtype: torch.dtype) -> tuple[Any, ...]:
-    layout = Layout(((11, (5, 8)), (70, (3,))), 8)
+def _example_arguments(dtype: torch.dtype) -> tuple[Any, ...]:
+    layout = PackedLayout(((11, (5, 8)), (70, (3,))), 8)
     q, k, v = (
         torch.randn(heads, layout.shared + sum(layout.own), 16, dtype=dtype).requires_grad_() for heads in (4, 2, 2)
     )
     return q, k, v, layout, 40, 0.25, None, None
 
 
-@faster("attention", _example)
+@with_cpu_kernel("attention", _example_arguments)
 def attention(
     q: Tensor,
     k: Tensor,
     v: Tensor,
-    layout: Layout,
+    layout: PackedLayout,
     window: int | None,
     scaling: float,
     softcap: float | None,
@@ -246,7 +248,7 @@ def _causal_attention(
 
 
 @functools.cache
-def fused_attention(backend: str = "inductor") -> Any:
+def compile_flex_attention(backend: str = "inductor") -> Any:
     """Compile FlexAttention, which gives one kernel for each form of attention that a model has."""
     from torch.nn.attention.flex_attention import flex_attention
 
@@ -257,7 +259,7 @@ def fused_attention(backend: str = "inductor") -> Any:
 
 
 @functools.cache
-def _soft_cap(cap: float) -> Any:
+def _make_softcap_score_mod(cap: float) -> Any:
     def capped(score: Tensor, b: Tensor, h: Tensor, i: Tensor, j: Tensor) -> Tensor:
         return torch.tanh(score / cap) * cap
 
@@ -277,14 +279,14 @@ def _flex_attention(
     from torch.nn.attention import flex_attention as flex
 
     on_gpu = q.device.type in GPUS
-    attend = fused_attention() if on_gpu else flex.flex_attention
+    attend = compile_flex_attention() if on_gpu else flex.flex_attention
     # Under autocast the rotary embedding returns fp32, and an fp32 kernel is 12 times slower.
     q = q.to(v.dtype)
     k = k.to(v.dtype)
-    score_mod = None if softcap is None else _soft_cap(softcap)
+    score_mod = None if softcap is None else _make_softcap_score_mod(softcap)
     options: dict[str, Any] = {"kernel_options": None}
     if on_gpu:
-        options["kernel_options"] = kernel_options(q.shape[-1], _shared_memory(q.device))
+        options["kernel_options"] = choose_flex_kernel_options(q.shape[-1], _shared_memory_bytes(q.device))
     if sinks is not None:
         options["return_aux"] = flex.AuxRequest(lse=True)
     result = attend(
@@ -303,7 +305,7 @@ def _flex_attention(
     return out[0] * torch.sigmoid(aux.lse[0] - sinks[:, None].float()).to(out.dtype)[..., None]
 
 
-def kernel_options(width: int, shared_memory: int) -> dict[str, int] | None:
+def choose_flex_kernel_options(width: int, shared_memory: int) -> dict[str, int] | None:
     """Return FlexAttention options for heads wider than 64 on GPUs with little shared memory (RTX 3090, 4090, 5090).
 
     `python -m benchmarks.kernels` compiles the kernels for these cards and reports what they need.
@@ -318,13 +320,13 @@ def kernel_options(width: int, shared_memory: int) -> dict[str, int] | None:
 
 
 @functools.cache
-def _shared_memory(device: torch.device) -> int:
+def _shared_memory_bytes(device: torch.device) -> int:
     """Return the bytes of shared memory that a thread block may request; a large number if it is not reported."""
     properties = torch.get_device_module(device).get_device_properties(device)
     return int(getattr(properties, "shared_memory_per_block_optin", 2**20))
 
 
-class Plan(Protocol):
+class AttentionPlan(Protocol):
     """The attention to compute for a packed row. Each forward pass of the model uses one plan."""
 
     def attend(
@@ -351,7 +353,7 @@ def packed_attention(
     sliding_window: int | None = None,
     softcap: float | None = None,
     s_aux: Tensor | None = None,
-    packed_plan: Plan | None = None,
+    packed_plan: AttentionPlan | None = None,
     **options: Any,
 ) -> tuple[Tensor, None]:
     """Attend [1, H, T, d] queries over [1, Hkv, T, d] keys of a packed row: [1, T, H, d]. Called by transformers."""
@@ -360,7 +362,7 @@ def packed_attention(
             "packed attention was called without its plan: the model does not pass keyword arguments on to its "
             "attention"
         )
-    unknown = [name for name in _REFUSED if options.get(name) is not None]
+    unknown = [name for name in _UNSUPPORTED_OPTIONS if options.get(name) is not None]
     if unknown:
         raise ValueError(f"packed attention cannot honour {', '.join(unknown)}")
     if isinstance(attention_mask, SlidingWindow):
@@ -382,7 +384,9 @@ class SlidingWindow:
     tokens: int
 
 
-def _window_only(*args: Any, config: Any = None, local_size: int | None = None, **options: Any) -> SlidingWindow | None:
+def _make_sliding_window_mask(
+    *args: Any, config: Any = None, local_size: int | None = None, **options: Any
+) -> SlidingWindow | None:
     """Return what transformers passes to a layer as its attention mask: only the sliding window, if there is one.
 
     The plan holds the mask itself, but not every architecture passes its sliding window to the attention function.
@@ -394,5 +398,5 @@ def _window_only(*args: Any, config: Any = None, local_size: int | None = None, 
     return SlidingWindow(local_size)
 
 
-AttentionInterface.register(NAME, packed_attention)
-AttentionMaskInterface.register(NAME, _window_only)
+AttentionInterface.register(PACKED_ATTENTION_NAME, packed_attention)
+AttentionMaskInterface.register(PACKED_ATTENTION_NAME, _make_sliding_window_mask)

@@ -11,10 +11,10 @@ from torch.utils.checkpoint import checkpoint
 
 from preftune.data.packing.batch import Batch
 from preftune.losses.kl import divergence, with_rest
-from preftune.models.logprobs import CHUNK_BYTES, GPU_CHUNK_BYTES, KEPT_BYTES, finish_logits
-from preftune.models.policy import LanguageModel, language_head
+from preftune.models.logprobs import CHUNK_BYTES, GPU_CHUNK_BYTES, KEPT_BYTES, apply_bias_and_softcap
+from preftune.models.policy import LanguageModel, get_language_head
 
-ARRAYS = 4
+SAVED_LOGIT_ARRAYS = 4
 """Number of logits-sized arrays that a comparison keeps for its backward pass."""
 
 
@@ -35,14 +35,14 @@ class Predictions:
     def of(cls, model: LanguageModel, batch: Batch, swapped: tuple[int, int] | None = None) -> Predictions:
         """Run the model and return its predictions for the batch's loss tokens, at the batch's temperature."""
         batch = batch.predicting
-        return cls.of_states(model, model.states(batch), batch, swapped)
+        return cls.from_hidden_states(model, model.states(batch), batch, swapped)
 
     @classmethod
-    def of_states(
+    def from_hidden_states(
         cls, model: LanguageModel, states: Tensor, batch: Batch, swapped: tuple[int, int] | None = None
     ) -> Predictions:
         """Return the predictions for the loss tokens from the [T, D] hidden states of `batch.predicting`."""
-        weight, options = language_head(model.backbone)
+        weight, options = get_language_head(model.backbone)
         options["scale"] /= batch.temperature
         return cls(states.index_select(0, batch.predict), weight, options, swapped)
 
@@ -56,7 +56,7 @@ class Predictions:
         bias = self.options["bias"]
         if bias is not None:
             bias = bias[:vocabulary]
-        logits = finish_logits(products, bias, self.options["softcap"])
+        logits = apply_bias_and_softcap(products, bias, self.options["softcap"])
         if self.swapped is not None:
             logits = logits.clone()
             logits[:, list(self.swapped)] = logits[:, list(reversed(self.swapped))]
@@ -75,7 +75,7 @@ class TopTokens:
 
 
 @dataclass(frozen=True)
-class Compared:
+class TeacherComparison:
     """The result of comparing student and teacher at M tokens."""
 
     logprobs: Tensor
@@ -88,7 +88,9 @@ class Compared:
     """[M] under the teacher, if its full distribution is available."""
 
 
-def compare(student: Predictions, targets: Tensor, teacher: Predictions | TopTokens, mix: float) -> Compared:
+def compare_with_teacher(
+    student: Predictions, targets: Tensor, teacher: Predictions | TopTokens, mix: float
+) -> TeacherComparison:
     """Compute the student's log-probabilities of `targets` [M] and its divergence from the teacher (see `losses.kl`).
 
     The student's results have a gradient. If keeping the logits would take much memory, they are recomputed in the
@@ -97,15 +99,17 @@ def compare(student: Predictions, targets: Tensor, teacher: Predictions | TopTok
     size = len(student.weight)
     chunk_bytes = CHUNK_BYTES if student.hidden.device.type == "cpu" else GPU_CHUNK_BYTES
     chunks = _split_rows(len(targets), size, chunk_bytes)
-    if ARRAYS * len(targets) * size * 4 <= KEPT_BYTES or not torch.is_grad_enabled():
-        parts = [_compare(student, targets, teacher, mix, rows) for rows in chunks]
+    if SAVED_LOGIT_ARRAYS * len(targets) * size * 4 <= KEPT_BYTES or not torch.is_grad_enabled():
+        parts = [_compare_chunk(student, targets, teacher, mix, rows) for rows in chunks]
     else:
         parts = [
-            checkpoint(_compare, student, targets, teacher, mix, rows, use_reentrant=False, preserve_rng_state=False)
+            checkpoint(
+                _compare_chunk, student, targets, teacher, mix, rows, use_reentrant=False, preserve_rng_state=False
+            )
             for rows in chunks
         ]
     fields = [None if field[0] is None else torch.cat(field) for field in zip(*parts, strict=True)]
-    return Compared(*fields)  # type: ignore[arg-type]
+    return TeacherComparison(*fields)  # type: ignore[arg-type]
 
 
 def _split_rows(count: int, vocabulary: int, chunk_bytes: int) -> list[slice]:
@@ -114,7 +118,7 @@ def _split_rows(count: int, vocabulary: int, chunk_bytes: int) -> list[slice]:
     return [slice(start, start + rows) for start in range(0, count, rows)]
 
 
-def _compare(
+def _compare_chunk(
     student: Predictions, targets: Tensor, teacher: Predictions | TopTokens, mix: float, rows: slice
 ) -> tuple[Tensor, Tensor, Tensor, Tensor | None]:
     """Compute the fields of `TeacherComparison` at the positions `rows`."""
@@ -124,31 +128,31 @@ def _compare(
             teacher_logp = teacher.logprobs(rows, vocabulary)
         student_logp = student.logprobs(rows, vocabulary)
         divergences = divergence(student_logp, teacher_logp, mix)
-        teacher_targets = _picked(teacher_logp, targets[rows])
+        teacher_targets = _gather_targets(teacher_logp, targets[rows])
     else:
         student_logp = student.logprobs(rows, len(student.weight))
         student_top = with_rest(student_logp.gather(1, teacher.ids[rows]))
         divergences = divergence(student_top, with_rest(teacher.logprobs[rows]), mix)
         teacher_targets = None
-    student_targets = _picked(student_logp, targets[rows])
+    student_targets = _gather_targets(student_logp, targets[rows])
     entropy = -torch.linalg.vecdot(student_logp.exp(), student_logp)
     return student_targets, entropy, divergences, teacher_targets
 
 
-def _picked(logprobs: Tensor, targets: Tensor) -> Tensor:
+def _gather_targets(logprobs: Tensor, targets: Tensor) -> Tensor:
     return logprobs.gather(1, targets.unsqueeze(1)).squeeze(1)
 
 
 @torch.no_grad()
-def picked(predictions: Predictions, targets: Tensor, vocabulary: int) -> Tensor:
+def compute_target_logprobs(predictions: Predictions, targets: Tensor, vocabulary: int) -> Tensor:
     """Compute the [M] log-probabilities of `targets` [M] among the first `vocabulary` tokens."""
     size = min(vocabulary, len(predictions.weight))
     chunks = _split_rows(len(targets), len(predictions.weight), CHUNK_BYTES)
-    return torch.cat([_picked(predictions.logprobs(rows, size), targets[rows]) for rows in chunks])
+    return torch.cat([_gather_targets(predictions.logprobs(rows, size), targets[rows]) for rows in chunks])
 
 
 @torch.no_grad()
-def top_tokens(predictions: Predictions, k: int, vocabulary: int) -> TopTokens:
+def find_top_tokens(predictions: Predictions, k: int, vocabulary: int) -> TopTokens:
     """Return the `k` most likely tokens at each position, among the student's `vocabulary`."""
     size = min(vocabulary, len(predictions.weight))
     chunks = _split_rows(len(predictions.hidden), len(predictions.weight), CHUNK_BYTES)

@@ -26,19 +26,19 @@ from preftune.language import t
 Function = TypeVar("Function", bound=Callable[..., Tensor])
 GPUS = ("cuda", "xpu")
 """Device types for which torch.compile generates kernels."""
-NORMED = re.compile(r"residual = (\w+)\s+\1 = self\.(\w+)\(\1\)\n")
+PRE_NORM_PATTERN = re.compile(r"residual = (\w+)\s+\1 = self\.(\w+)\(\1\)\n")
 """Matches the source of a pre-norm layer, which continues with its normed input and keeps the input as residual."""
-ROTATION = "apply_rotary_pos_emb"
+ROPE_FUNCTION_NAME = "apply_rotary_pos_emb"
 """The function in a model's module that applies RoPE to queries and keys."""
 
 
-class Kernels:
+class FusedKernelSwitch:
     """Whether compiled kernels are used; `enable_fused_kernels` decides that."""
 
     on = False
 
 
-def one_kernel(plain: Function) -> Function:
+def compile_on_gpu(plain: Function) -> Function:
     """Decorate a function to run as one compiled kernel if its tensors are on a GPU and compiling works."""
 
     @functools.cache
@@ -48,14 +48,14 @@ def one_kernel(plain: Function) -> Function:
 
     @functools.wraps(plain)
     def call(*arguments: Any) -> Tensor:
-        if Kernels.on and arguments[0].device.type in GPUS:
+        if FusedKernelSwitch.on and arguments[0].device.type in GPUS:
             return compiled()(*arguments)
         return plain(*arguments)
 
     return cast(Function, call)
 
 
-def _for_products(x: Tensor) -> torch.dtype | None:
+def _autocast_dtype(x: Tensor) -> torch.dtype | None:
     """Return the dtype that autocast gives a linear layer's input; None without autocast.
 
     A tensor that only linear layers read is written in this dtype, so that they don't each cast it.
@@ -65,7 +65,7 @@ def _for_products(x: Tensor) -> torch.dtype | None:
     return None
 
 
-@one_kernel
+@compile_on_gpu
 def norm(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None) -> Tensor:
     """Apply Llama's RMSNorm (1910.07467)."""
     wide = x.float()
@@ -73,7 +73,7 @@ def norm(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None
     return normed if dtype is None else normed.to(dtype)
 
 
-@one_kernel
+@compile_on_gpu
 def norm_around_one(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | None = None) -> Tensor:
     """Apply Gemma's RMSNorm, whose weights are offsets from 1."""
     wide = x.float()
@@ -82,16 +82,16 @@ def norm_around_one(x: Tensor, weight: Tensor, eps: float, dtype: torch.dtype | 
 
 
 def _norm_for_products(formula: Callable[..., Tensor], module: nn.Module, x: Tensor) -> Tensor:
-    return formula(x, module.weight, getattr(module, "variance_epsilon", None) or module.eps, _for_products(x))
+    return formula(x, module.weight, getattr(module, "variance_epsilon", None) or module.eps, _autocast_dtype(x))
 
 
-@one_kernel
+@compile_on_gpu
 def _silu(gate: Tensor, up: Tensor, dtype: torch.dtype | None) -> Tensor:
     gated = F.silu(gate) * up
     return gated if dtype is None else gated.to(dtype)
 
 
-@one_kernel
+@compile_on_gpu
 def _gelu(gate: Tensor, up: Tensor, dtype: torch.dtype | None) -> Tensor:
     gated = F.gelu(gate, approximate="tanh") * up
     return gated if dtype is None else gated.to(dtype)
@@ -99,28 +99,28 @@ def _gelu(gate: Tensor, up: Tensor, dtype: torch.dtype | None) -> Tensor:
 
 def gated_silu(gate: Tensor, up: Tensor) -> Tensor:
     """Apply the SwiGLU gate (2002.05202), in the input dtype of the next linear layer."""
-    return _silu(gate, up, _for_products(up))
+    return _silu(gate, up, _autocast_dtype(up))
 
 
 def gated_gelu(gate: Tensor, up: Tensor) -> Tensor:
     """Apply the GeGLU gate (2002.05202) with approximate GELU, in the input dtype of the next linear layer."""
-    return _gelu(gate, up, _for_products(up))
+    return _gelu(gate, up, _autocast_dtype(up))
 
 
-@one_kernel
+@compile_on_gpu
 def scaled_sum(result: Tensor, update: Tensor, scale: float) -> Tensor:
     """Compute result + scale * update in fp32 or higher precision."""
     return result.to(torch.promote_types(result.dtype, torch.float32)) + update * scale
 
 
-@one_kernel
+@compile_on_gpu
 def rotated(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     """Apply Llama's rotary position embedding (RoPE, 2104.09864) to queries or keys."""
     first, second = x.chunk(2, -1)
     return x * cos + torch.cat((-second, first), -1) * sin
 
 
-def rotate(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1) -> tuple[Tensor, Tensor]:
+def apply_rope(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1) -> tuple[Tensor, Tensor]:
     """Apply RoPE to queries and keys. This replaces a function that transformers defines in each model's module.
 
     Some models rotate only the first dimensions of a head.
@@ -134,7 +134,7 @@ def rotate(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 
     return q, k
 
 
-def fuse(model: nn.Module, device: torch.device) -> str | None:
+def enable_fused_kernels(model: nn.Module, device: torch.device) -> str | None:
     """Patch the model's norms, feed-forward blocks and RoPE in place to use fused kernels, if they have a known form.
 
     Returns a notice for the user if the kernels don't work on this GPU. The model's weights may be on any device, or
@@ -142,56 +142,56 @@ def fuse(model: nn.Module, device: torch.device) -> str | None:
     """
     if device.type not in GPUS:
         return None
-    reason = _failure(device)
+    reason = _find_kernel_failure(device)
     if reason:
         return t("No fused kernels on this GPU, training is slower ({reason}).", reason)
-    Kernels.on = True
+    FusedKernelSwitch.on = True
     replace_forwards(model, norms=(norm, norm_around_one), gates=(gated_silu, gated_gelu))
-    for module in _norms_before_products(model):
-        formula = formula_of(module)
+    for module in _find_norms_before_linears(model):
+        formula = get_patched_formula(module)
         if formula:
             module.forward = functools.partial(_norm_for_products, formula, module)
     for modeling_module in {sys.modules[type(module).__module__] for module in model.modules()}:
-        if _rotates(getattr(modeling_module, ROTATION, None)):
-            setattr(modeling_module, ROTATION, rotate)
+        if _matches_apply_rope(getattr(modeling_module, ROPE_FUNCTION_NAME, None)):
+            setattr(modeling_module, ROPE_FUNCTION_NAME, apply_rope)
     return None
 
 
-def _norms_before_products(model: nn.Module) -> Iterator[Any]:
+def _find_norms_before_linears(model: nn.Module) -> Iterator[Any]:
     """Yield the norms whose output only linear layers read, as far as the source of the model's layers shows."""
     for layer in model.modules():
         attention = getattr(layer, "self_attn", None)
         block = getattr(layer, "mlp", None)
-        if hasattr(attention, "q_proj") and block is not None and formula_of(block):
+        if hasattr(attention, "q_proj") and block is not None and get_patched_formula(block):
             with contextlib.suppress(OSError, TypeError):  # the source is not available
                 source = inspect.getsource(type(layer).forward)
-                yield from (getattr(layer, name) for _, name in NORMED.findall(source))
+                yield from (getattr(layer, name) for _, name in PRE_NORM_PATTERN.findall(source))
 
 
-def _rotates(function: Any) -> bool:
+def _matches_apply_rope(function: Any) -> bool:
     """Return whether a function gives the results of `apply_rope`, also for partial rotation if it supports that."""
-    if function in (None, rotate):
+    if function in (None, apply_rope):
         return False
-    if list(inspect.signature(function).parameters) != list(inspect.signature(rotate).parameters):
+    if list(inspect.signature(function).parameters) != list(inspect.signature(apply_rope).parameters):
         return False
-    q = torch.linspace(-3, 3, 4 * WIDTH).view(1, 2, 2, WIDTH)
-    k = torch.linspace(2, -1, 2 * WIDTH).view(1, 1, 2, WIDTH)
+    q = torch.linspace(-3, 3, 4 * PROBE_WIDTH).view(1, 2, 2, PROBE_WIDTH)
+    k = torch.linspace(2, -1, 2 * PROBE_WIDTH).view(1, 1, 2, PROBE_WIDTH)
     cos = q[:, 0].cos()
     sin = q[:, 0].sin()
-    for width in (WIDTH, WIDTH // 2):
+    for width in (PROBE_WIDTH, PROBE_WIDTH // 2):
         angles = cos[..., :width], sin[..., :width]
         try:
             original = function(q, k, *angles)
         except (RuntimeError, TypeError, ValueError):
-            return width < WIDTH
-        for expected, actual in zip(original, rotate(q, k, *angles), strict=True):
+            return width < PROBE_WIDTH
+        for expected, actual in zip(original, apply_rope(q, k, *angles), strict=True):
             if expected.shape != actual.shape or not torch.allclose(expected, actual, atol=1e-6):
                 return False
     return True
 
 
 @functools.cache
-def _failure(device: torch.device) -> str:
+def _find_kernel_failure(device: torch.device) -> str:
     """Test the kernels on this device, forward and backward, and return why they fail; empty if they work."""
     x, y, weight = (torch.linspace(-1, 1, n, device=device).requires_grad_() for n in (512, 512, 16))
     wide = x.view(32, 16)
@@ -201,24 +201,26 @@ def _failure(device: torch.device) -> str:
         (scaled_sum, (x, y, 0.5)),
         (rotated, (wide, wide.detach().cos(), wide.detach().sin())),
     ]
-    was_on = Kernels.on
+    was_on = FusedKernelSwitch.on
     try:
         for function, arguments in cases:
             results = []
             for compiled in (False, True):
-                Kernels.on = compiled
+                FusedKernelSwitch.on = compiled
                 output = function(*arguments)
                 results.append([output, *torch.autograd.grad(output.square().sum(), [x])])
             if not all(torch.allclose(a, b, atol=1e-3, rtol=1e-3) for a, b in zip(*results, strict=True)):
                 return t("the kernel for {function} gives other numbers", function.__name__)
     except Exception as error:  # whatever Triton, the compiler or the driver raise, eager mode still works
-        return f"{type(error).__name__}: {str(error).strip().splitlines()[0][:120]}{missing_compiler(str(error))}"
+        return (
+            f"{type(error).__name__}: {str(error).strip().splitlines()[0][:120]}{get_missing_compiler_hint(str(error))}"
+        )
     finally:
-        Kernels.on = was_on
+        FusedKernelSwitch.on = was_on
     return ""
 
 
-def missing_compiler(error: str) -> str:
+def get_missing_compiler_hint(error: str) -> str:
     """Return a hint on what to install if a Triton error shows that it could not build its kernels; else ""."""
     if any(word in error for word in ("C compiler", "Python.h", "gcc", "clang")):
         return ". GPU kernels need a C compiler and Python's headers: install gcc and python3-dev"
@@ -226,7 +228,7 @@ def missing_compiler(error: str) -> str:
 
 
 Formula = Callable[..., Tensor]
-WIDTH = 8
+PROBE_WIDTH = 8
 """Width of the small layers on which formulas are tested."""
 
 
@@ -236,12 +238,12 @@ def replace_forwards(model: nn.Module, norms: Sequence[Formula], gates: Sequence
     A formula is `norm(x, weight, eps)` or `gate(gate, up)`. The model's weights may be on any device, or missing.
     """
     for module in model.modules():
-        forward = _form(module, norms, gates)
+        forward = _find_matching_forward(module, norms, gates)
         if forward:
             setattr(module, "forward", partial(forward, module))  # noqa: B010  (mypy refuses to replace a method)
 
 
-def formula_of(module: nn.Module) -> Formula | None:
+def get_patched_formula(module: nn.Module) -> Formula | None:
     """Return the formula that `replace_forwards` gave the module, if any."""
     forward = module.__dict__.get("forward")
     if isinstance(forward, partial) and forward.func in (_norm, _feed_forward):
@@ -260,7 +262,9 @@ def _feed_forward(formula: Formula, module: Any, x: Tensor) -> Tensor:
 
 
 @torch.no_grad()
-def _form(module: nn.Module, norms: Sequence[Formula], gates: Sequence[Formula]) -> Callable[..., Tensor] | None:
+def _find_matching_forward(
+    module: nn.Module, norms: Sequence[Formula], gates: Sequence[Formula]
+) -> Callable[..., Tensor] | None:
     """Return the forward function that reproduces the module's output on a small copy with test weights, or None."""
     is_norm = type(module).__name__.endswith("RMSNorm") and isinstance(getattr(module, "weight", None), nn.Parameter)
     projections = ("gate_proj", "up_proj", "down_proj")
@@ -271,12 +275,12 @@ def _form(module: nn.Module, norms: Sequence[Formula], gates: Sequence[Formula])
     small: Any = copy.copy(module)
     with unset_fake_temporarily(), torch.device("cpu"), torch.random.fork_rng(devices=[]):
         if is_norm:
-            small._parameters = {"weight": nn.Parameter(torch.linspace(0.5, 2, WIDTH))}
+            small._parameters = {"weight": nn.Parameter(torch.linspace(0.5, 2, PROBE_WIDTH))}
             candidates = [partial(_norm, formula) for formula in norms]
         else:
-            small._modules = module._modules | {name: nn.Linear(WIDTH, WIDTH) for name in projections}
+            small._modules = module._modules | {name: nn.Linear(PROBE_WIDTH, PROBE_WIDTH) for name in projections}
             candidates = [partial(_feed_forward, formula) for formula in gates]
-        x = torch.linspace(-3, 3, 4 * WIDTH).view(4, WIDTH)
+        x = torch.linspace(-3, 3, 4 * PROBE_WIDTH).view(4, PROBE_WIDTH)
         for forward in candidates:
             try:
                 if torch.allclose(forward(small, x), type(module).forward(small, x), atol=1e-6, rtol=1e-5):

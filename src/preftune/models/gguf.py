@@ -17,20 +17,20 @@ import transformers
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from preftune.home import cache_home
-from preftune.runs.durable import let_others_read, sync_file
+from preftune.runs.durable import apply_default_permissions, sync_file
 
-LARGEST = 512 * 2**20
+MAX_CONVERTED_BYTES = 512 * 2**20
 """Size in bytes of the largest file that is converted: its fp32 weights take up to eight times as much."""
 
 
-def unpacked(file: Path) -> Path | None:
+def convert_to_cached_folder(file: Path) -> Path | None:
     """Return the cache folder with the config, tokenizer and fp32 weights of `file`, converting it on first use.
 
     Returns None if the file is too large, the disk is full or read-only, or transformers cannot read the file; loading
     the file directly then reports why.
     """
     try:
-        if file.stat().st_size > LARGEST:
+        if file.stat().st_size > MAX_CONVERTED_BYTES:
             return None
         with file.open("rb") as handle:
             digest = hashlib.file_digest(handle, "sha256").hexdigest()
@@ -40,13 +40,13 @@ def unpacked(file: Path) -> Path | None:
             with open(folder.parent / ".lock", "a") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 if not folder.is_dir():
-                    _unpack(file, folder)
+                    _convert_gguf(file, folder)
         return folder
     except Exception:
         return None
 
 
-def _unpack(file: Path, folder: Path) -> None:
+def _convert_gguf(file: Path, folder: Path) -> None:
     """Convert the file and write the folder atomically. The caller holds the lock."""
     if shutil.disk_usage(folder.parent).free < 16 * file.stat().st_size:
         raise OSError("not enough disk space")
@@ -54,7 +54,7 @@ def _unpack(file: Path, folder: Path) -> None:
     shutil.rmtree(temporary, ignore_errors=True)  # a killed process may have left it
     try:
         options = {"gguf_file": file.name, "trust_remote_code": False}
-        with _read_once():
+        with _cache_gguf_calls():
             model: Any = AutoModelForCausalLM.from_pretrained(file.parent, dtype=torch.float32, **options)
             tokenizer = AutoTokenizer.from_pretrained(file.parent, **options)
         model.hf_quantizer = None  # the weights are plain tensors now
@@ -62,7 +62,7 @@ def _unpack(file: Path, folder: Path) -> None:
         model.save_pretrained(temporary)
         tokenizer.save_pretrained(temporary)
         for path in temporary.iterdir():
-            let_others_read(path)
+            apply_default_permissions(path)
             sync_file(path)
         os.rename(temporary, folder)
     finally:
@@ -70,7 +70,7 @@ def _unpack(file: Path, folder: Path) -> None:
 
 
 @contextmanager
-def _read_once() -> Iterator[None]:
+def _cache_gguf_calls() -> Iterator[None]:
     """Cache the gguf calls that transformers 5.23 repeats: it reads the file three times, and a name map per layer."""
     import gguf  # an optional package
 

@@ -14,26 +14,28 @@ from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.models.fused import missing_compiler
+from preftune.models.fused import get_missing_compiler_hint
 from preftune.models.load import ModelSource, read_config
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.models.rounding import TOLERANCE
+from preftune.models.rounding import HIDDEN_STATE_TOLERANCE
 
-SMALL = ((7, (4, 2, 5)), (3, (6,)))
-LONG = ((40, (30, 20, 35)), (50, (60,)), (20, (45, 25)))
+SHORT_PROBE_SHAPES = ((7, (4, 2, 5)), (3, (6,)))
+LONG_PROBE_SHAPES = ((40, (30, 20, 35)), (50, (60,)), (20, (45, 25)))
 """Lengths of each probe record's prompt (after the shared prefix) and responses.
 
 FlexAttention uses other kernels for rows of fewer than 256 tokens.
 """
 
 
-def undivided(config: Any) -> UserError:
+def sequence_parallel_unsupported_error(config: Any) -> UserError:
     """Return the error for sequence parallelism with a model that needs padded rows."""
     what = t("processes cannot share the texts of {type}: it does not read them as one packed row", config.model_type)
     return UserError(what, where="sequence_parallel", fix="Leave it out.")
 
 
-def probe_trees(vocabulary: int, shapes: Sequence[tuple[int, Sequence[int]]] = SMALL) -> list[TokenizedRecord]:
+def make_probe_records(
+    vocabulary: int, shapes: Sequence[tuple[int, Sequence[int]]] = SHORT_PROBE_SHAPES
+) -> list[TokenizedRecord]:
     """Create records of random tokens with a shared prefix, on which packed and padded rows can be compared."""
     rng = np.random.default_rng(0)
 
@@ -50,7 +52,7 @@ def probe_trees(vocabulary: int, shapes: Sequence[tuple[int, Sequence[int]]] = S
     return records
 
 
-def require_divisible(source: ModelSource, processes: int) -> None:
+def require_sequence_parallel_support(source: ModelSource, processes: int) -> None:
     """Raise UserError, before loading the model, if it can't run sequence-parallel on this many processes."""
     while source.base is not None:
         source = source.base
@@ -61,12 +63,12 @@ def require_divisible(source: ModelSource, processes: int) -> None:
         what = t("the attention of this model has {heads} heads, too few for {n} processes", heads, processes)
         raise UserError(what, where="sequence_parallel", fix=t("Set it to {n} or less.", heads))
     if model_class._is_stateful:
-        raise undivided(config)
+        raise sequence_parallel_unsupported_error(config)
     if model_class is not PreTrainedModel and not model_class._can_set_attn_implementation():
-        raise undivided(config)
+        raise sequence_parallel_unsupported_error(config)
 
 
-def layout_gap(model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord]) -> float:
+def measure_packed_state_error(model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord]) -> float:
     """Return the largest difference between packed and padded hidden states, relative to the largest padded one.
 
     The model's layout is left unchanged.
@@ -84,7 +86,7 @@ def layout_gap(model: LanguageModel | RewardModel, tokenized: Sequence[Tokenized
     return float((packed - padded).abs().max() / padded.abs().max().clamp(min=1e-6))
 
 
-def gradient_gap(model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord]) -> float:
+def measure_packed_gradient_error(model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord]) -> float:
     """Return the largest difference between a first-layer weight's packed and padded gradients.
 
     It is relative to the largest padded gradient.
@@ -119,8 +121,8 @@ def choose_layout(model: LanguageModel | RewardModel, *, backward: bool = False)
     supported.
     """
     vocabulary = min(model.hf.config.get_text_config().vocab_size, 1000)
-    shapes = SMALL if model.backbone.device.type == "cpu" else LONG
-    tokenized = probe_trees(vocabulary, shapes)
+    shapes = SHORT_PROBE_SHAPES if model.backbone.device.type == "cpu" else LONG_PROBE_SHAPES
+    tokenized = make_probe_records(vocabulary, shapes)
     if model.backbone.packed:
         reason = _find_packing_failure(model, tokenized, backward)
         if reason:
@@ -140,14 +142,14 @@ def _find_packing_failure(
 ) -> str | None:
     """Compare packed with padded rows, and return why packing can't be used; None if it can."""
     try:
-        gap = layout_gap(model, tokenized)
+        gap = measure_packed_state_error(model, tokenized)
         if backward:
-            gap = max(gap, gradient_gap(model, tokenized))
-        if gap < TOLERANCE[model.backbone.compute]:
+            gap = max(gap, measure_packed_gradient_error(model, tokenized))
+        if gap < HIDDEN_STATE_TOLERANCE[model.backbone.compute]:
             return None
         return t("packed and padded rows differ by {gap:.1e}", gap)
     except Exception as error:  # whatever an unknown architecture raises, padded rows still work
-        return f"{type(error).__name__}: {str(error).splitlines()[0][:120]}{missing_compiler(str(error))}"
+        return f"{type(error).__name__}: {str(error).splitlines()[0][:120]}{get_missing_compiler_hint(str(error))}"
 
 
 def _check_head(model: LanguageModel, record: TokenizedRecord) -> None:
@@ -162,7 +164,7 @@ def _check_head(model: LanguageModel, record: TokenizedRecord) -> None:
         model.backbone.use_packed(was_packed)
     expected = torch.log_softmax(logits, -1)[batch.predict, batch.targets]
     gap = float((actual - expected).abs().max())
-    if not gap < 20 * TOLERANCE[model.backbone.compute]:
+    if not gap < 20 * HIDDEN_STATE_TOLERANCE[model.backbone.compute]:
         raise UserError(
             t(
                 "log-probabilities of {kind} differ by {gap:.2g} from its own logits: its output head is not supported",

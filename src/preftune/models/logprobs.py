@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
-from preftune.models.cpu import faster
+from preftune.models.cpu import with_cpu_kernel
 
 CHUNK_BYTES = 128 * 2**20
 """Size of the fp32 logits computed at once. A chunk's logits are recomputed in the backward pass."""
@@ -38,19 +38,19 @@ def chunked_logprobs(
     """
     options = (bias, scale, softcap, compute, with_entropy)
     if len(hidden) * len(weight) * compute.itemsize <= KEPT_BYTES:
-        return _logprobs(hidden, weight, targets, *options)
+        return _chunk_logprobs(hidden, weight, targets, *options)
     chunk_bytes = CHUNK_BYTES if hidden.device.type == "cpu" else GPU_CHUNK_BYTES
     rows = max(1, chunk_bytes // (4 * len(weight)))
     chunks = zip(hidden.split(rows), targets.split(rows), strict=True)
     cast = weight.detach().to(compute)  # cast once, not for each chunk in each direction
     results = [
-        checkpoint(_logprobs, states, weight, ids, *options, cast, use_reentrant=False, preserve_rng_state=False)
+        checkpoint(_chunk_logprobs, states, weight, ids, *options, cast, use_reentrant=False, preserve_rng_state=False)
         for states, ids in chunks
     ]
     return tuple(torch.cat(part) for part in zip(*results, strict=True))
 
 
-def _logprobs(
+def _chunk_logprobs(
     hidden: Tensor,
     weight: Tensor,
     targets: Tensor,
@@ -65,11 +65,11 @@ def _logprobs(
     if cast is None or weight.dtype == compute:
         products = hidden @ weight.to(compute).T
     else:
-        products = _Products.apply(hidden, weight, cast)
-    return token_logprobs(finish_logits(products, bias, softcap), targets, scale, with_entropy)
+        products = _CastWeightMatmul.apply(hidden, weight, cast)
+    return token_logprobs(apply_bias_and_softcap(products, bias, softcap), targets, scale, with_entropy)
 
 
-class _Products(torch.autograd.Function):
+class _CastWeightMatmul(torch.autograd.Function):
     """hidden @ weight.T, computed with a `cast` copy of the weight. Gradients accumulate in the weight's dtype."""
 
     @staticmethod
@@ -90,7 +90,7 @@ class _Products(torch.autograd.Function):
         return d_hidden, d_weight, None
 
 
-def finish_logits(products: Tensor, bias: Tensor | None, softcap: float | None) -> Tensor:
+def apply_bias_and_softcap(products: Tensor, bias: Tensor | None, softcap: float | None) -> Tensor:
     """Apply the bias and the soft cap, in fp32 or higher precision, to the language head's [.., V] matmul output."""
     if bias is None and softcap is None:
         return products
@@ -102,11 +102,11 @@ def finish_logits(products: Tensor, bias: Tensor | None, softcap: float | None) 
     return logits
 
 
-def _example(dtype: torch.dtype) -> tuple[Any, ...]:
+def _example_arguments(dtype: torch.dtype) -> tuple[Any, ...]:
     return torch.randn(3, 700).to(dtype).requires_grad_(), torch.tensor([5, 0, 699]), 0.7, True
 
 
-@faster("token_logprobs", _example)
+@with_cpu_kernel("token_logprobs", _example_arguments)
 def token_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> tuple[Tensor, ...]:
     """Compute [B] log-probabilities of `targets` [B] under softmax(scale * logits [B, V]), in fp32 or higher precision.
 

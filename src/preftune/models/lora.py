@@ -20,61 +20,65 @@ from torch import Tensor, nn
 from preftune.errors import UserError
 from preftune.home import cache_home
 from preftune.language import t
-from preftune.models.adapters import BASE, is_adapter, untie
+from preftune.models.adapters import BASE_MODEL_FOLDER, is_adapter, untie_adapted_embeddings
 from preftune.models.fused import scaled_sum
-from preftune.models.load import score_head
-from preftune.models.vision import parts_beside_text
+from preftune.models.load import find_score_head
+from preftune.models.vision import find_non_text_modules
 from preftune.runs.packages import import_package
 
-_HALF = (torch.bfloat16, torch.float16)
-Make = Callable[[torch.device | None], Tensor]
+_HALF_DTYPES = (torch.bfloat16, torch.float16)
+TensorFactory = Callable[[torch.device | None], Tensor]
 """Computes a tensor on a device, or with None on the model's device."""
 
 
-def merged_state(model: Any, dtype: torch.dtype = torch.float32, *, adapted: bool = True) -> dict[str, Tensor]:
+def merged_state_dict(model: Any, dtype: torch.dtype = torch.float32, *, adapted: bool = True) -> dict[str, Tensor]:
     """Return a transformers model's state dict under its plain names, with the adapter merged in fp32.
 
     Tensors that an adapter changes, or that are frozen in another dtype, are returned in `dtype` and on the CPU. With
     `adapted` False they are the base model's. The model itself is not changed.
     """
-    return {name: make(torch.device("cpu")) for name, make in merged_one_by_one(model, dtype, adapted=adapted).items()}
+    return {
+        name: make(torch.device("cpu")) for name, make in lazy_merged_state_dict(model, dtype, adapted=adapted).items()
+    }
 
 
-def merged_one_by_one(model: Any, dtype: torch.dtype, *, adapted: bool = True) -> dict[str, Make]:
+def lazy_merged_state_dict(model: Any, dtype: torch.dtype, *, adapted: bool = True) -> dict[str, TensorFactory]:
     """Return a function for each tensor of `merged_state_dict` that computes it on demand."""
-    layers = _layers(model)
+    layers = _find_lora_layers(model)
     quantised = {}
     if layers:
         quantised = {f"{name}.weight": layer for name, layer in model.named_modules() if is_quantised(layer)}
-    factories: dict[str, Make] = {}
+    factories: dict[str, TensorFactory] = {}
     for name, value in model.state_dict().items():
         layer, in_base_layer, part = name.partition(".base_layer.")
         is_adapter_tensor = name.partition(".lora_")[0] in layers
         is_quantisation_state = f"{name.partition('.weight.')[0]}.weight" in quantised
         if in_base_layer and part == "weight":
-            factories[f"{layer}.weight"] = partial(_in, dtype, partial(_merged, layers[layer], adapted))
+            factories[f"{layer}.weight"] = partial(
+                _compute_and_move, dtype, partial(_merge_layer_weight, layers[layer], adapted)
+            )
         elif name in quantised:
-            factories[name] = partial(_in, dtype, partial(plain_weight, quantised[name]))
+            factories[name] = partial(_compute_and_move, dtype, partial(dequantise_weight, quantised[name]))
         elif not is_adapter_tensor and not is_quantisation_state:
             plain_name = f"{layer}.{part}" if in_base_layer else name
-            target_dtype = dtype if layers and value.dtype in _HALF else None
-            factories[plain_name] = partial(_in, target_dtype, value.detach)
+            target_dtype = dtype if layers and value.dtype in _HALF_DTYPES else None
+            factories[plain_name] = partial(_compute_and_move, target_dtype, value.detach)
     return factories
 
 
-def _in(dtype: torch.dtype | None, weight: Callable[[], Tensor], device: torch.device | None) -> Tensor:
+def _compute_and_move(dtype: torch.dtype | None, weight: Callable[[], Tensor], device: torch.device | None) -> Tensor:
     """Compute a weight and move it to this dtype and device. With `dtype` None it is returned unchanged."""
     if dtype is None:
         return weight()
     return weight().to(dtype).to(device)
 
 
-def _layers(model: Any) -> dict[str, Any]:
+def _find_lora_layers(model: Any) -> dict[str, Any]:
     """Return the layers that have an adapter, by name."""
     return {name: module for name, module in model.named_modules() if hasattr(module, "lora_A")}
 
 
-def adapted_weight(layer: Any) -> Tensor:
+def get_weight_with_adapter(layer: Any) -> Tensor:
     """Return a linear layer's weight plus its adapter's update, if one is enabled. The adapter gets the gradient."""
     weight: Tensor = layer.weight
     if not hasattr(layer, "lora_A") or layer.adapter_is_off:
@@ -83,9 +87,9 @@ def adapted_weight(layer: Any) -> Tensor:
 
 
 @torch.no_grad()
-def _merged(layer: Any, adapted: bool) -> Tensor:
+def _merge_layer_weight(layer: Any, adapted: bool) -> Tensor:
     """Return a layer's weight plus its adapter's update, added in fp32."""
-    weight = plain_weight(layer.base_layer)
+    weight = dequantise_weight(layer.base_layer)
     return weight + sum(layer.get_delta_weight(name) for name in layer.active_adapters if adapted)
 
 
@@ -112,7 +116,7 @@ def _forward(layer: Any, x: Tensor) -> Tensor:
     return result
 
 
-class Adapter:
+class LoraAdapter:
     """A LoRA adapter on a transformers model, which is modified in place. `notices` are messages for the user."""
 
     def __init__(
@@ -137,11 +141,11 @@ class Adapter:
             "bias": "none",
         }
         if hasattr(model, "prepare_inputs_for_generation"):
-            options |= {"task_type": "CAUSAL_LM", "exclude_modules": _not_for_text(model)}
+            options |= {"task_type": "CAUSAL_LM", "exclude_modules": _non_text_module_pattern(model)}
         else:
-            options["exclude_modules"] = [score_head(model)[0]]
+            options["exclude_modules"] = [find_score_head(model)[0]]
         config = peft.LoraConfig(**options)
-        self._leave_experts(model, config, targets)
+        self._exclude_experts(model, config, targets)
         try:
             with warnings.catch_warnings(action="ignore"):  # peft still uses deprecated names of transformers
                 self.peft = peft.get_peft_model(model, config)
@@ -154,13 +158,13 @@ class Adapter:
                 where="lora.targets",
                 fix=t("Layers are {names}.", ", ".join(names)),
             ) from error
-        untie(model)
-        self.layers = list(_layers(model).values())
+        untie_adapted_embeddings(model)
+        self.layers = list(_find_lora_layers(model).values())
         for layer in self.layers:
             layer.forward = partial(_forward, layer)
             layer.adapter_is_off = False
 
-    def _leave_experts(self, model: Any, config: Any, targets: str | tuple[str, ...]) -> None:
+    def _exclude_experts(self, model: Any, config: Any, targets: str | tuple[str, ...]) -> None:
         """Remove mixture-of-experts weights from the targets. Raises UserError if the user names them.
 
         transformers stores a layer's experts in one tensor, and PEFT would copy all of it in each forward pass.
@@ -213,11 +217,11 @@ class Adapter:
         model = self.peft.base_model.model
         base = Path(model.name_or_path)
         config = self.peft.peft_config["default"]
-        config.base_model_name_or_path = str((place / BASE).resolve())
+        config.base_model_name_or_path = str((place / BASE_MODEL_FOLDER).resolve())
         if base.is_dir() and is_adapter(base):
-            model.save_pretrained(path / BASE, state_dict=merged_state(model, adapted=False))
+            model.save_pretrained(path / BASE_MODEL_FOLDER, state_dict=merged_state_dict(model, adapted=False))
         elif base.is_dir() and base.resolve().is_relative_to(cache_home().resolve()):
-            shutil.copytree(base, path / BASE, copy_function=_link)
+            shutil.copytree(base, path / BASE_MODEL_FOLDER, copy_function=_link_or_copy)
         else:  # peft looks for a relative path in the working directory
             config.base_model_name_or_path = str(base.resolve()) if base.exists() else model.name_or_path
         # Embeddings are never trained, and letting peft check that would query the Hub.
@@ -227,7 +231,7 @@ class Adapter:
         if hasattr(model, "prepare_inputs_for_generation"):
             name = "score"
         else:
-            name = score_head(model)[0]
+            name = find_score_head(model)[0]
         weights_file = path / "adapter_model.safetensors"
         config_file = path / "adapter_config.json"
         tensors = {f"base_model.model.{name}.{key}": value.detach().cpu() for key, value in head.named_parameters()}
@@ -236,13 +240,13 @@ class Adapter:
         config_file.write_text(json.dumps(classifier_config, indent=2))
 
 
-def _not_for_text(model: Any) -> str | None:
+def _non_text_module_pattern(model: Any) -> str | None:
     """Return a pattern for the names of the vision and audio layers, if any: text does not train them."""
-    names = "|".join(map(re.escape, parts_beside_text(model)))
+    names = "|".join(map(re.escape, find_non_text_modules(model)))
     return rf"(?:{names})\..*" if names else None
 
 
-def _link(source: str, copy: str) -> None:
+def _link_or_copy(source: str, copy: str) -> None:
     """Hard-link the file, which takes no disk space, or copy it if it is on another file system."""
     try:
         os.link(source, copy)
@@ -250,7 +254,7 @@ def _link(source: str, copy: str) -> None:
         shutil.copyfile(source, copy)
 
 
-def quantise(model: nn.Module, compute: torch.dtype, heads: tuple[nn.Module | None, ...]) -> None:
+def quantise_to_nf4(model: nn.Module, compute: torch.dtype, heads: tuple[nn.Module | None, ...]) -> None:
     """Quantise all linear layers except the `heads` to 4 bits (NF4, as in QLoRA).
 
     The weights are packed when the model is moved to its device.
@@ -270,7 +274,7 @@ def quantise(model: nn.Module, compute: torch.dtype, heads: tuple[nn.Module | No
         setattr(model.get_submodule(parent), attribute, packed)
 
 
-def unpack_to(model: nn.Module, compute: torch.dtype) -> None:
+def set_dequantisation_dtype(model: nn.Module, compute: torch.dtype) -> None:
     """Make 4-bit weights dequantise directly to `compute`. bitsandbytes would use the file's dtype, and then cast."""
     for layer in model.modules():
         if is_quantised(layer):
@@ -283,7 +287,7 @@ def is_quantised(layer: nn.Module) -> bool:
 
 
 @torch.no_grad()
-def plain_weight(layer: Any) -> Tensor:
+def dequantise_weight(layer: Any) -> Tensor:
     """Return a linear layer's weight in fp32, dequantised if necessary."""
     if not is_quantised(layer):
         weight: Tensor = layer.weight.float()

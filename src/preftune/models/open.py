@@ -16,22 +16,22 @@ from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.models.attention import NAME
-from preftune.models.cpu.layers import save_memory
-from preftune.models.fused import fuse
-from preftune.models.layout import TOLERANCE, choose_layout, probe_trees
+from preftune.models.attention import PACKED_ATTENTION_NAME
+from preftune.models.cpu.layers import use_memory_efficient_layers
+from preftune.models.fused import enable_fused_kernels
+from preftune.models.layout import HIDDEN_STATE_TOLERANCE, choose_layout, make_probe_records
 from preftune.models.load import (
     ModelSource,
+    disable_dropout,
+    find_score_head,
+    get_language_model_class,
     is_reward_model,
-    language_model_class,
     load_causal_lm,
     load_classifier,
-    locate,
-    score_head,
-    without_dropout,
+    locate_model,
 )
-from preftune.models.lora import Adapter, quantise, unpack_to
-from preftune.models.policy import LanguageModel, RewardModel, freeze
+from preftune.models.lora import LoraAdapter, quantise_to_nf4, set_dequantisation_dtype
+from preftune.models.policy import LanguageModel, RewardModel, freeze_model
 from preftune.models.scoring import Scoring
 
 
@@ -50,10 +50,10 @@ def open_policy(
     UserError for a model that cannot be used.
     """
     frozen_in = compute if frozen or lora is not None else None
-    policy = LanguageModel(load_causal_lm(_source(model), frozen_in=frozen_in), compute=compute)
+    policy = LanguageModel(load_causal_lm(_to_model_source(model), frozen_in=frozen_in), compute=compute)
     if frozen:
-        freeze(policy.hf, compute)
-    _prepare(policy, device, lora, recompute_activations)
+        freeze_model(policy.hf, compute)
+    _prepare_model(policy, device, lora, recompute_activations)
     return policy
 
 
@@ -77,13 +77,13 @@ def open_reward_model(
     keeps the language head for the loss. In a `frozen` model only the score head is trained. Raises UserError for a
     model that cannot be used.
     """
-    source = _source(model)
+    source = _to_model_source(model)
     if is_reward_model(source):
         if language_head:
             fix = "Start from the language model, or turn that part of the loss off."
             raise UserError("a reward model has no language head, and the loss needs one", where=source.name, fix=fix)
         classifier = load_classifier(source, label=label)
-        reward = RewardModel(classifier, head=score_head(classifier)[1], compute=compute)
+        reward = RewardModel(classifier, head=find_score_head(classifier)[1], compute=compute)
         if scoring is not None:
             _require_same_heads(source, reward.scoring, scoring)
             reward.scoring = scoring
@@ -109,30 +109,30 @@ def open_reward_model(
     if frozen:
         # Use the smaller dtype only if the weights were saved in it, so that nothing is rounded.
         dtype = compute if getattr(reward.hf, "preftune_dtype", None) == compute else torch.float32
-        freeze(reward.hf, dtype, reward.head)
+        freeze_model(reward.hf, dtype, reward.head)
         reward.head.requires_grad_(True)
-    _prepare(reward, device, lora, recompute_activations)
+    _prepare_model(reward, device, lora, recompute_activations)
     return reward
 
 
-def _source(model: str | ModelSource) -> ModelSource:
-    return locate(model) if isinstance(model, str) else model
+def _to_model_source(model: str | ModelSource) -> ModelSource:
+    return locate_model(model) if isinstance(model, str) else model
 
 
-def _prepare(
+def _prepare_model(
     model: LanguageModel | RewardModel, device: torch.device | str, lora: LoraConfig | None, recompute_activations: bool
 ) -> None:
     if lora is not None:  # before the model is moved: in fp32 the GPU may have no room for it
         head = model.head if isinstance(model, RewardModel) else None
         compute = model.backbone.compute
         if lora.base == "nf4":
-            quantise(model.hf, compute, (head, model.hf.get_output_embeddings()))
-        freeze(model.hf, compute, head)
+            quantise_to_nf4(model.hf, compute, (head, model.hf.get_output_embeddings()))
+        freeze_model(model.hf, compute, head)
     model.to(device)
-    unpack_to(model, model.backbone.compute)
+    set_dequantisation_dtype(model, model.backbone.compute)
     _require_causal(model)
-    save_memory(model.backbone.hf)
-    notice = fuse(model.backbone.hf, model.backbone.device)
+    use_memory_efficient_layers(model.backbone.hf)
+    notice = enable_fused_kernels(model.backbone.hf, model.backbone.device)
     if notice:
         model.backbone.notices.append(notice)
     trainable = lora is not None or any(parameter.requires_grad for parameter in model.parameters())
@@ -148,7 +148,7 @@ def _prepare(
 def _add_adapter(model: LanguageModel | RewardModel, lora: LoraConfig | None) -> None:
     if lora is not None:
         settings = lora.model_dump(include={"rank", "alpha", "rslora", "dropout", "targets"})
-        model.backbone.adapter = Adapter(model.hf, **settings)
+        model.backbone.adapter = LoraAdapter(model.hf, **settings)
         model.backbone.notices += model.backbone.adapter.notices
         if isinstance(model, RewardModel):
             model.head.requires_grad_(True)
@@ -159,7 +159,7 @@ def _recompute_activations(model: LanguageModel | RewardModel) -> None:
     model.hf.disable_input_require_grads()  # only reentrant recomputation needs gradients of frozen embeddings
 
 
-def open_empty(
+def build_meta_model(
     architecture: Any,
     *,
     reward: bool,
@@ -172,10 +172,10 @@ def open_empty(
 
     In a `frozen` model only the score head is trained.
     """
-    without_dropout(architecture)
+    disable_dropout(architecture)
     with torch.device("meta"):
-        inner = language_model_class(architecture).from_config(
-            architecture, attn_implementation=NAME, dtype=torch.float32
+        inner = get_language_model_class(architecture).from_config(
+            architecture, attn_implementation=PACKED_ATTENTION_NAME, dtype=torch.float32
         )
         model = RewardModel(inner, compute=compute) if reward else LanguageModel(inner, compute=compute)
     if reward:
@@ -187,7 +187,7 @@ def open_empty(
     if frozen and isinstance(model, RewardModel):
         inner.requires_grad_(False)
     if lora is not None:
-        freeze(inner, compute)
+        freeze_model(inner, compute)
     with torch.device("meta"):
         _add_adapter(model, lora)
     if recompute_activations:
@@ -199,7 +199,7 @@ def open_empty(
 def _require_causal(model: LanguageModel | RewardModel) -> None:
     """Raise UserError if a token's hidden state depends on later tokens, as in BERT."""
     backbone = model.backbone
-    record = probe_trees(min(model.hf.config.get_text_config().vocab_size, 100))[1]
+    record = make_probe_records(min(model.hf.config.get_text_config().vocab_size, 100))[1]
     prefix = replace(record, responses=(record.responses[0][:1],))
     was_packed = backbone.packed
     backbone.use_packed(False)
@@ -207,7 +207,7 @@ def _require_causal(model: LanguageModel | RewardModel) -> None:
     prefix_states = backbone(collate([prefix]).to(backbone.device)).float()
     backbone.use_packed(was_packed)
     gap = (full_states[: len(prefix_states)] - prefix_states).norm()
-    if not gap < TOLERANCE[backbone.compute] * prefix_states.norm():
+    if not gap < HIDDEN_STATE_TOLERANCE[backbone.compute] * prefix_states.norm():
         what = t("{kind} reads later tokens too, so it cannot write text from left to right", type(model.hf).__name__)
         raise UserError(what, where=model.hf.name_or_path, fix="Use a decoder-only language model.")
 

@@ -18,24 +18,24 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from preftune.data.packing.batch import Batch, Layout
+from preftune.data.packing.batch import Batch, PackedLayout
 from preftune.data.packing.images import BatchImages
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.losses.process import over_steps
-from preftune.models.attention import NAME as PACKED
-from preftune.models.attention import SplitPlan, plan_of
+from preftune.models.attention import PACKED_ATTENTION_NAME as PACKED
+from preftune.models.attention import SequenceParallelPlan, get_attention_plan
 from preftune.models.logprobs import chunked_logprobs
-from preftune.models.lora import Adapter, adapted_weight
-from preftune.models.positions import max_positions, rope_for, same_rope_up_to
-from preftune.models.scoring import Scoring, scoring_of
-from preftune.models.vision import prove_images
+from preftune.models.lora import LoraAdapter, get_weight_with_adapter
+from preftune.models.positions import get_max_positions, get_static_rope_length, use_rope_for_length
+from preftune.models.scoring import Scoring, read_scoring
+from preftune.models.vision import verify_image_packing
 
 
 class Backbone(nn.Module):
     """The decoder without its head: maps a batch to the hidden states of its packed tokens."""
 
-    adapter: Adapter | None = None
+    adapter: LoraAdapter | None = None
     """The LoRA adapter being trained, if any."""
 
     def __init__(self, model: Any, *, compute: torch.dtype = torch.float32, packed: bool = True) -> None:
@@ -46,8 +46,8 @@ class Backbone(nn.Module):
         self.compute = compute
         self._takes = frozenset(inspect.signature(self.decoder.forward).parameters)
         self._takes_positions = "position_ids" in self._takes
-        self.max_positions = max_positions(model)
-        self.same_rope_up_to = same_rope_up_to(model)
+        self.max_positions = get_max_positions(model)
+        self.same_rope_up_to = get_static_rope_length(model)
         self.use_packed(packed and model.config._attn_implementation == PACKED)
 
     def use_packed(self, packed: bool) -> None:
@@ -88,7 +88,7 @@ class Backbone(nn.Module):
                 yield
 
     @contextlib.contextmanager
-    def unrounded(self) -> Iterator[None]:
+    def compute_in_fp32(self) -> Iterator[None]:
         """Temporarily compute in fp32.
 
         Each frozen bf16 weight is cast only for its matmul: casting all at once could need too much memory.
@@ -99,7 +99,7 @@ class Backbone(nn.Module):
             layer for layer in self.hf.modules() if type(layer) is nn.Linear and layer.weight.dtype != torch.float32
         ]
         for layer in half:
-            layer.forward = functools.partial(_in_fp32, layer)
+            layer.forward = functools.partial(_linear_in_fp32, layer)
         try:
             yield
         finally:
@@ -110,15 +110,15 @@ class Backbone(nn.Module):
     def forward(self, batch: Batch) -> Tensor:
         """Return the [T, D] hidden states of the packed tokens, after the final norm."""
         if batch.images is not None:
-            prove_images(self, batch.images.prompts)
+            verify_image_packing(self, batch.images.prompts)
         longest = max(batch.record_lengths)
         self.require_positions(longest)
         if self.same_rope_up_to is None:
-            return self._states(batch)
+            return self._forward_batch(batch)
         if len(batch.layout.records) > 1 and longest > self.same_rope_up_to:
-            return self._long_ones_apart(batch, self.same_rope_up_to)
-        with rope_for(self.hf, longest):
-            return self._states(batch)
+            return self._forward_long_records_separately(batch, self.same_rope_up_to)
+        with use_rope_for_length(self.hf, longest):
+            return self._forward_batch(batch)
 
     def require_positions(self, tokens: int, where: str = "") -> None:
         """Raise UserError if the model cannot read a sequence of this many tokens."""
@@ -131,7 +131,7 @@ class Backbone(nn.Module):
             )
             raise UserError(what, where=where, fix=t("Set max_length to {most} or less.", self.max_positions))
 
-    def _long_ones_apart(self, batch: Batch, limit: int) -> Tensor:
+    def _forward_long_records_separately(self, batch: Batch, limit: int) -> Tensor:
         """Compute [T, D] hidden states for length-dependent RoPE: each record over `limit` tokens is run alone."""
         layout = batch.layout
         ids, positions = (layout.spread(x).split(layout.lengths) for x in (batch.input_ids, batch.position_ids))
@@ -145,14 +145,14 @@ class Backbone(nn.Module):
             sub_batch = replace(
                 batch,
                 images=batch.images and batch.images.part(part),
-                layout=Layout(tuple(layout.records[i] for i in part)),
+                layout=PackedLayout(tuple(layout.records[i] for i in part)),
                 input_ids=torch.cat([ids[i] for i in part]),
                 position_ids=torch.cat([positions[i] for i in part]),
             )
             states.update(zip(part, self(sub_batch).split(sub_batch.layout.lengths), strict=True))
         return layout.gathered(torch.cat([states[i] for i in range(len(states))]))
 
-    def _states(self, batch: Batch) -> Tensor:
+    def _forward_batch(self, batch: Batch) -> Tensor:
         with self.precision():
             if self.packed:
                 return self._forward_packed(batch)
@@ -161,8 +161,8 @@ class Backbone(nn.Module):
     def _forward_packed(self, batch: Batch) -> Tensor:
         ids = batch.input_ids
         positions = batch.position_ids
-        plan = plan_of(batch.layout)
-        group = batch.sequence and batch.sequence.dividing(batch.tokens)
+        plan = get_attention_plan(batch.layout)
+        group = batch.sequence and batch.sequence.if_splittable(batch.tokens)
         if group is not None:
             ids = group.own(ids)
             positions = group.own(positions)
@@ -175,14 +175,14 @@ class Backbone(nn.Module):
             position_ids = positions[None]
             image_inputs = {}
         else:
-            position_ids = self._positions(batch, images)
+            position_ids = self._packed_image_positions(batch, images)
             image_inputs = self.seen(ids[None], images, [1] * len(images.records))
         states = self.decoder(
             input_ids=ids[None],
             attention_mask=mask,
             position_ids=position_ids,
             use_cache=False,
-            packed_plan=plan if group is None else SplitPlan(plan, group),
+            packed_plan=plan if group is None else SequenceParallelPlan(plan, group),
             **image_inputs,
         ).last_hidden_state[0]
         if group is None:
@@ -190,7 +190,7 @@ class Backbone(nn.Module):
         return group.whole(states, batch.tokens)
 
     def _forward_padded(self, batch: Batch) -> Tensor:
-        ids, mask, positions, index = padded_rows(batch)
+        ids, mask, positions, index = to_padded_rows(batch)
         inputs = {}
         if self._takes_positions:
             inputs["position_ids"] = positions
@@ -203,7 +203,9 @@ class Backbone(nn.Module):
 
     def seen(self, ids: Tensor, images: BatchImages, times: Sequence[int]) -> dict[str, Tensor]:
         """Return the decoder's image arguments for rows of tokens, with record n's images repeated `times[n]` times."""
-        token_types = {name: torch.isin(ids, images.token_ids).long() for name in _TOKEN_KINDS if name in self._takes}
+        token_types = {
+            name: torch.isin(ids, images.token_ids).long() for name in _TOKEN_TYPE_ARGUMENTS if name in self._takes
+        }
         return images.joined(times) | token_types
 
     def image_positions(self, ids: Tensor, mask: Tensor, images: BatchImages, times: Sequence[int]) -> Tensor:
@@ -219,23 +221,23 @@ class Backbone(nn.Module):
         )
         return positions
 
-    def _positions(self, batch: Batch, images: BatchImages) -> Tensor:
+    def _packed_image_positions(self, batch: Batch, images: BatchImages) -> Tensor:
         """Return the positions that the packed tokens have in padded rows."""
-        ids, mask, _, index = padded_rows(batch)
+        ids, mask, _, index = to_padded_rows(batch)
         positions = self.image_positions(ids, mask, images, [len(responses) for _, responses in batch.layout.records])
         return positions.flatten(-2)[..., index].unsqueeze(-2)
 
 
-_TOKEN_KINDS = ("mm_token_type_ids", "token_type_ids")
+_TOKEN_TYPE_ARGUMENTS = ("mm_token_type_ids", "token_type_ids")
 """Decoder arguments that are 1 for image tokens and 0 for text."""
 
 
-def _in_fp32(layer: nn.Linear, x: Tensor) -> Tensor:
+def _linear_in_fp32(layer: nn.Linear, x: Tensor) -> Tensor:
     bias = None if layer.bias is None else layer.bias.float()
     return F.linear(x, layer.weight.float(), bias)
 
 
-def padded_rows(batch: Batch) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+def to_padded_rows(batch: Batch) -> tuple[Tensor, Tensor, Tensor, Tensor]:
     """Convert the batch to plain right-padded rows of prompt + response.
 
     Returns ids, mask and positions, each [R, L], and [T] the position of each packed token in the flattened rows.
@@ -286,21 +288,23 @@ class LanguageModel(_WithBackbone):
 
 def token_logprobs(backbone: Backbone, states: Tensor, batch: Batch) -> Tensor:
     """Compute [M] fp32 log-probabilities from the batch's [T, D] hidden states, with the model's language head."""
-    return _of_tokens(backbone, states, batch)[0]
+    return _apply_language_head(backbone, states, batch)[0]
 
 
 def token_logprobs_and_entropy(backbone: Backbone, states: Tensor, batch: Batch) -> tuple[Tensor, Tensor]:
     """Compute `token_logprobs`, and the [M] entropies (nats) of the distributions that the tokens come from."""
-    logprobs, entropy = _of_tokens(backbone, states, batch, with_entropy=True)
+    logprobs, entropy = _apply_language_head(backbone, states, batch, with_entropy=True)
     return logprobs, entropy
 
 
-def _of_tokens(backbone: Backbone, states: Tensor, batch: Batch, with_entropy: bool = False) -> tuple[Tensor, ...]:
-    weight, options = language_head(backbone)
+def _apply_language_head(
+    backbone: Backbone, states: Tensor, batch: Batch, with_entropy: bool = False
+) -> tuple[Tensor, ...]:
+    weight, options = get_language_head(backbone)
     options["scale"] /= batch.temperature
     positions = batch.predict
     targets = batch.targets
-    group = batch.sequence and batch.sequence.dividing(len(batch.targets))
+    group = batch.sequence and batch.sequence.if_splittable(len(batch.targets))
     if group is not None:
         positions = group.own(positions)
         targets = group.own(targets)
@@ -310,7 +314,7 @@ def _of_tokens(backbone: Backbone, states: Tensor, batch: Batch, with_entropy: b
     return tuple(group.whole(values, len(batch.targets)) for values in results)
 
 
-def language_head(backbone: Backbone) -> tuple[Tensor, dict[str, Any]]:
+def get_language_head(backbone: Backbone) -> tuple[Tensor, dict[str, Any]]:
     """Return the language head's [V, D] weight, and its options: bias, scale, soft cap and compute dtype."""
     config = backbone.hf.config.get_text_config()
     head = backbone.hf.get_output_embeddings()
@@ -319,7 +323,7 @@ def language_head(backbone: Backbone) -> tuple[Tensor, dict[str, Any]]:
         divisor = getattr(config, "logits_scaling", None)
         scale = 1.0 / divisor if divisor else 1.0
     softcap = getattr(config, "final_logit_softcapping", None)
-    return adapted_weight(head), {
+    return get_weight_with_adapter(head), {
         "bias": getattr(head, "bias", None),
         "scale": scale,
         "softcap": softcap,
@@ -355,11 +359,11 @@ class RewardModel(_WithBackbone):
                 attributes = tuple(f"reward_{n}" for n in range(heads)) if heads > 1 else ()
                 scoring = Scoring(attributes=attributes)
         self.head = head
-        self.scoring = scoring or scoring_of(model.config, head.out_features)
+        self.scoring = scoring or read_scoring(model.config, head.out_features)
 
     def forward(self, batch: Batch) -> Tensor:
         """Return [G, N] fp32 rewards, 0 where there is no response; [G, N, A] for a model with A > 1 heads."""
-        return self._on_grid(self._read(batch, batch.last), batch)
+        return self._on_grid(self._apply_head(batch, batch.last), batch)
 
     def score(self, batch: Batch, flagged: Tensor | None = None) -> Tensor:
         """Return the [G, N] fp32 final scores, with heads combined and scaled by `scoring`.
@@ -378,7 +382,7 @@ class RewardModel(_WithBackbone):
 
     def token_scores(self, batch: Batch) -> Tensor:
         """Return the [M] fp32 score of the text up to and including each token in the loss."""
-        return self._read(batch, batch.place).squeeze(-1)
+        return self._apply_head(batch, batch.place).squeeze(-1)
 
     def with_logprobs(self, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the rewards of `forward` and the language head's [M] token log-probabilities, from one pass."""
@@ -386,7 +390,7 @@ class RewardModel(_WithBackbone):
         scores = self.head(states.index_select(0, batch.last).float())
         return self._on_grid(scores, batch), token_logprobs(self.backbone, states, batch)
 
-    def _read(self, batch: Batch, positions: Tensor) -> Tensor:
+    def _apply_head(self, batch: Batch, positions: Tensor) -> Tensor:
         """Apply the head to the hidden states at these positions of the row: [len(positions), A]."""
         features = batch.features
         if features is None:
@@ -401,7 +405,7 @@ class RewardModel(_WithBackbone):
 
 
 @torch.no_grad()
-def freeze(model: Any, compute: torch.dtype, head: nn.Linear | None = None) -> None:
+def freeze_model(model: Any, compute: torch.dtype, head: nn.Linear | None = None) -> None:
     """Freeze the model and store its linear layers' weights in `compute`: the same results in half the memory.
 
     All other weights are in fp32: embeddings, also those tied to the language head, and `head`, which is trained with

@@ -18,7 +18,7 @@ import torch
 _POSITION_TABLE = re.compile(r"(wpe|embed_positions|position_embeddings|positions_embed)(\.weight)?$")
 
 
-def max_positions(model: Any) -> int | None:
+def get_max_positions(model: Any) -> int | None:
     """Return the longest sequence length that the model can read; None if it has no position embedding table."""
     tensors = itertools.chain(model.named_parameters(), model.named_buffers())
     if any(_POSITION_TABLE.search(name) and tensor.is_floating_point() for name, tensor in tensors):
@@ -30,7 +30,7 @@ def _depends_on_length(rope_type: object) -> bool:
     return isinstance(rope_type, str) and ("dynamic" in rope_type or rope_type == "longrope")
 
 
-def _frequencies(model: Any) -> Iterator[tuple[Any, dict[str | None, Any]]]:
+def _find_dynamic_rope_modules(model: Any) -> Iterator[tuple[Any, dict[str | None, Any]]]:
     """Yield each rotary embedding whose frequencies depend on the length, with its RoPE type for each layer type.
 
     The layer type is None if all layers share one RoPE type.
@@ -42,10 +42,10 @@ def _frequencies(model: Any) -> Iterator[tuple[Any, dict[str | None, Any]]]:
             yield module, types
 
 
-def same_rope_up_to(model: Any) -> int | None:
+def get_static_rope_length(model: Any) -> int | None:
     """Return the length up to which all sequences have the same rotary frequencies; None if they never change."""
     limits = []
-    for module, types in _frequencies(model):
+    for module, types in _find_dynamic_rope_modules(model):
         for layer_type, kind in types.items():
             if kind == "longrope":
                 settings = module.config.rope_parameters
@@ -58,9 +58,9 @@ def same_rope_up_to(model: Any) -> int | None:
 
 
 @contextlib.contextmanager
-def rope_for(model: Any, length: int) -> Iterator[None]:
+def use_rope_for_length(model: Any, length: int) -> Iterator[None]:
     """Temporarily use the rotary frequencies of a sequence of `length` tokens, whatever the input."""
-    changed = list(_frequencies(model))
+    changed = list(_find_dynamic_rope_modules(model))
     for module, types in changed:
         x = module.inv_freq if hasattr(module, "inv_freq") else next(module.buffers())
         for layer_type in types:

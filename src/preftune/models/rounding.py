@@ -10,13 +10,13 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-TOLERANCE = {torch.float32: 1e-4, torch.bfloat16: 5e-2}
+HIDDEN_STATE_TOLERANCE = {torch.float32: 1e-4, torch.bfloat16: 5e-2}
 """Largest difference in hidden states, relative to their size, between two correct ways to compute them."""
 _DROPPED_BITS = {torch.bfloat16: 16, torch.float16: 13}
 """Number of low bits of an fp32 value that each dtype drops."""
 
 
-def saved_type(config: object) -> torch.dtype:
+def get_saved_dtype(config: object) -> torch.dtype:
     """Return the dtype to save a model in, given its files' config: bf16 or fp16 if the files are, else fp32."""
     dtype = getattr(config, "dtype", None)
     if isinstance(dtype, str):
@@ -24,7 +24,9 @@ def saved_type(config: object) -> torch.dtype:
     return dtype if dtype in _DROPPED_BITS else torch.float32
 
 
-def rounded(tensors: Mapping[str, Tensor], dtype: torch.dtype, keep: Collection[str] = ()) -> dict[str, Tensor]:
+def round_stochastically(
+    tensors: Mapping[str, Tensor], dtype: torch.dtype, keep: Collection[str] = ()
+) -> dict[str, Tensor]:
     """Round the fp32 tensors to `dtype`, except those whose name contains a word in `keep`. Tied tensors stay tied.
 
     Training often changes a weight by less than half the distance between two bf16 numbers, and rounding to nearest
@@ -40,12 +42,12 @@ def rounded(tensors: Mapping[str, Tensor], dtype: torch.dtype, keep: Collection[
             continue
         storage = (tensor.data_ptr(), tensor.shape)
         if storage not in by_storage:
-            by_storage[storage] = _rounded(tensor.detach(), dtype, zlib.crc32(name.encode()))
+            by_storage[storage] = _round_tensor(tensor.detach(), dtype, zlib.crc32(name.encode()))
         result[name] = by_storage[storage]
     return result
 
 
-def _rounded(tensor: Tensor, dtype: torch.dtype, seed: int) -> Tensor:
+def _round_tensor(tensor: Tensor, dtype: torch.dtype, seed: int) -> Tensor:
     generator = torch.Generator(tensor.device).manual_seed(seed)
     step = 1 << _DROPPED_BITS[dtype]
     bits = tensor.contiguous().view(torch.int32)
@@ -54,7 +56,7 @@ def _rounded(tensor: Tensor, dtype: torch.dtype, seed: int) -> Tensor:
     return torch.where(tensor.isfinite(), truncated, tensor).to(dtype)
 
 
-def name_type(folder: Path, dtype: torch.dtype) -> None:
+def write_config_dtype(folder: Path, dtype: torch.dtype) -> None:
     """Write the dtype into the folder's config.json, where transformers recorded that of the model in memory."""
     file = folder / "config.json"
     config = json.loads(file.read_text(encoding="utf-8"))

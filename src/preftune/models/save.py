@@ -18,12 +18,12 @@ from transformers.core_model_loading import revert_weight_conversion
 from transformers.modeling_utils import remove_tied_weights_from_state_dict
 
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.models.load import classifier_class, quiet, score_head
-from preftune.models.lora import Make, merged_one_by_one, merged_state
+from preftune.models.load import find_score_head, get_classifier_class, silence_transformers
+from preftune.models.lora import TensorFactory, lazy_merged_state_dict, merged_state_dict
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.models.rounding import name_type, rounded
-from preftune.models.scoring import KEY
-from preftune.runs.durable import let_others_read, sync_directory, sync_file
+from preftune.models.rounding import round_stochastically, write_config_dtype
+from preftune.models.scoring import SCORING_CONFIG_KEY
+from preftune.runs.durable import apply_default_permissions, sync_directory, sync_file
 
 
 def save_model(
@@ -39,10 +39,10 @@ def save_model(
     shutil.rmtree(temporary, ignore_errors=True)
     try:
         temporary.mkdir(parents=True)
-        with quiet():
-            _write(model, tokenizer, temporary, path, served)
+        with silence_transformers():
+            _write_model_files(model, tokenizer, temporary, path, served)
         for weights in temporary.rglob("*.safetensors"):
-            let_others_read(weights)
+            apply_default_permissions(weights)
         if served is None:
             _sync_tree(temporary)
         shutil.rmtree(path, ignore_errors=True)
@@ -63,7 +63,7 @@ def _sync_tree(folder: Path) -> None:
             sync_file(path)
 
 
-def _write(
+def _write_model_files(
     model: LanguageModel | RewardModel,
     tokenizer: ChatTokenizer,
     path: Path,
@@ -85,13 +85,13 @@ def _write(
     model.hf.config = _original_config(model.hf)
     try:
         if served is None:
-            state = rounded(merged_state(model.hf), dtype, _kept(model.hf))
+            state = round_stochastically(merged_state_dict(model.hf), dtype, _fp32_name_fragments(model.hf))
         else:
-            state = _served(model.hf, served)
+            state = _state_dict_for_server(model.hf, served)
         model.hf.save_pretrained(path, state_dict=state)
     finally:
         model.hf.config = config
-    name_type(path, dtype)
+    write_config_dtype(path, dtype)
     _save_turn_ends(model.hf, tokenizer, path)
     tokenizer.tokenizer.save_pretrained(path)
 
@@ -111,12 +111,16 @@ def _save_turn_ends(model: Any, tokenizer: ChatTokenizer, path: Path) -> None:
     settings.save_pretrained(path)
 
 
-def _served(model: Any, dtype: torch.dtype) -> dict[str, Tensor]:
+def _state_dict_for_server(model: Any, dtype: torch.dtype) -> dict[str, Tensor]:
     """Return the merged weights on the CPU, with matrices rounded to `dtype` as a server would. Ties are kept."""
     by_storage: dict[tuple[int, torch.Size], Tensor] = {}
-    state = merged_state(model, dtype)
+    state = merged_state_dict(model, dtype)
     for name, tensor in state.items():
-        if tensor.dim() > 1 and tensor.is_floating_point() and not any(word in name for word in _kept(model)):
+        if (
+            tensor.dim() > 1
+            and tensor.is_floating_point()
+            and not any(word in name for word in _fp32_name_fragments(model))
+        ):
             storage = (tensor.data_ptr(), tensor.shape)
             if storage not in by_storage:
                 by_storage[storage] = tensor.detach().to(dtype).cpu()  # one at a time: a GPU has no room for all
@@ -124,16 +128,18 @@ def _served(model: Any, dtype: torch.dtype) -> dict[str, Tensor]:
     return state
 
 
-def plain_parts(model: Any, dtype: torch.dtype = torch.float32) -> Iterator[dict[str, Tensor]]:
+def iter_merged_layer_weights(model: Any, dtype: torch.dtype = torch.float32) -> Iterator[dict[str, Tensor]]:
     """Yield a causal LM's weights layer by layer, with the adapter merged, under their Hugging Face checkpoint names.
 
     Matrices that an adapter changes, or that are frozen, are in `dtype`; the others are the model's tensors. All are on
     the model's device, which has room for one more layer but not for a copy of the whole model.
     """
-    parts: dict[str, dict[str, Make]] = {"": {}}  # tensors outside the layers may be tied, so they form one part
-    for name, make in merged_one_by_one(model, dtype).items():
+    parts: dict[str, dict[str, TensorFactory]] = {
+        "": {}
+    }  # tensors outside the layers may be tied, so they form one part
+    for name, make in lazy_merged_state_dict(model, dtype).items():
         if name not in (model._keys_to_ignore_on_save or ()):
-            match = _IN_LAYER.match(name)
+            match = _LAYER_PREFIX.match(name)
             layer = match[0] if match else ""
             parts.setdefault(layer, {})[name] = make
     for part in parts.values():
@@ -141,11 +147,11 @@ def plain_parts(model: Any, dtype: torch.dtype = torch.float32) -> Iterator[dict
         yield revert_weight_conversion(model, tensors)
 
 
-_IN_LAYER = re.compile(r".*?\.\d+\.")
+_LAYER_PREFIX = re.compile(r".*?\.\d+\.")
 """Matches the layer prefix of a tensor name such as model.layers.12.mlp.up_proj.weight."""
 
 
-def _kept(model: Any) -> list[str]:
+def _fp32_name_fragments(model: Any) -> list[str]:
     """Return the name fragments of the tensors that transformers always keeps in fp32."""
     return [
         *(getattr(model, "_keep_in_fp32_modules", None) or ()),
@@ -169,38 +175,38 @@ def _save_classifier(model: RewardModel, tokenizer: ChatTokenizer, path: Path, d
     config.id2label = dict(enumerate(labels))
     config.label2id = {label: n for n, label in enumerate(labels)}
     config.problem_type = "regression"
-    config.__dict__.pop(KEY, None)  # the scoring of the starting model
+    config.__dict__.pop(SCORING_CONFIG_KEY, None)  # the scoring of the starting model
     scoring = model.scoring.to_config()
     if scoring:
-        setattr(config, KEY, scoring)
+        setattr(config, SCORING_CONFIG_KEY, scoring)
 
-    padded = with_pad_token(tokenizer)
+    padded = copy_with_pad_token(tokenizer)
     text_config = config.get_text_config()
     pad = padded.pad_token_id
     text_config.pad_token_id = pad
     backbone = model.backbone.decoder
     embeddings = model.hf.get_input_embeddings().weight
-    tensors = merged_state(backbone)
+    tensors = merged_state_dict(backbone)
     if pad >= len(embeddings):  # a new token
         name = next(name for name, tensor in backbone.named_parameters() if tensor is embeddings)
         tensors[name] = F.pad(tensors[name], (0, 0, 0, pad + 1 - len(embeddings)))
         text_config.vocab_size = pad + 1
 
     with torch.device("meta"):
-        classifier = classifier_class(type(config))(config)
+        classifier = get_classifier_class(type(config))(config)
     state = {
         f"{classifier.base_model_prefix}.{name}": tensor
-        for name, tensor in rounded(tensors, dtype, _kept(model.hf)).items()
+        for name, tensor in round_stochastically(tensors, dtype, _fp32_name_fragments(model.hf)).items()
     }
-    state |= {f"{score_head(classifier)[0]}.{name}": tensor for name, tensor in model.head.state_dict().items()}
+    state |= {f"{find_score_head(classifier)[0]}.{name}": tensor for name, tensor in model.head.state_dict().items()}
     classifier.config.architectures = [type(classifier).__name__]
     classifier.save_pretrained(path, state_dict=state)
-    name_type(path, dtype)
-    tokenizer.end_with_answer(padded)
+    write_config_dtype(path, dtype)
+    tokenizer.patch_template_for_scoring(padded)
     padded.save_pretrained(path)
 
 
-def with_pad_token(tokenizer: ChatTokenizer) -> Any:
+def copy_with_pad_token(tokenizer: ChatTokenizer) -> Any:
     """Return a copy of the tokenizer with a pad token that doesn't end a turn.
 
     transformers scores a text at its last token that is not padding.

@@ -13,7 +13,7 @@ from preftune.language import t
 if TYPE_CHECKING:
     from torch import Tensor
 
-KEY = "preftune_scoring"
+SCORING_CONFIG_KEY = "preftune_scoring"
 """The key in config.json. It is absent for a model with one head and no normalisation."""
 
 Normalise = Literal["none", "best", "all"]
@@ -84,7 +84,7 @@ class Scoring:
         if self.safety is None:
             return (rewards * rewards.new_tensor(self.weights or (1.0,) * self.heads)).sum(-1)
         index = self.attributes.index(self.safety)
-        return safety_first(rewards[..., index], rewards[..., 1 - index], flagged, self.threshold)
+        return apply_safety_rule(rewards[..., index], rewards[..., 1 - index], flagged, self.threshold)
 
     def scale(self, combined: Tensor) -> Tensor:
         """Return (combined - mean) / std."""
@@ -102,7 +102,7 @@ class Scoring:
         return {name: list(value) if isinstance(value, tuple) else value for name, value in asdict(self).items()}
 
 
-def safety_first(safety: Tensor, other: Tensor, flagged: Tensor | None = None, threshold: float = 0.15) -> Tensor:
+def apply_safety_rule(safety: Tensor, other: Tensor, flagged: Tensor | None = None, threshold: float = 0.15) -> Tensor:
     """Select `safety` where flagged or sigmoid(safety) < threshold, else `other`; logits of one shape (Llama 2).
 
     The threshold is a probability: 0.15 is a logit of -1.7346.
@@ -113,9 +113,9 @@ def safety_first(safety: Tensor, other: Tensor, flagged: Tensor | None = None, t
     return safety.where(unsafe, other)
 
 
-def scoring_of(config: Any, heads: int, where: str = "model") -> Scoring:
+def read_scoring(config: Any, heads: int, where: str = "model") -> Scoring:
     """Read the `Scoring` from the config of a model with `heads` heads. Raises UserError if missing or inconsistent."""
-    saved: Mapping[str, Any] | None = getattr(config, KEY, None)
+    saved: Mapping[str, Any] | None = getattr(config, SCORING_CONFIG_KEY, None)
     if saved is None:
         if heads == 1:
             return Scoring()
@@ -130,16 +130,23 @@ def scoring_of(config: Any, heads: int, where: str = "model") -> Scoring:
         values: dict[str, Any] = {name: tuple(v) if isinstance(v, list) else v for name, v in saved.items()}
         scoring = Scoring(**values)
     except (AttributeError, TypeError, ValueError) as error:
-        raise UserError(t("{key} in config.json cannot be read: {error}", KEY, error), where=where) from error
+        raise UserError(
+            t("{key} in config.json cannot be read: {error}", SCORING_CONFIG_KEY, error), where=where
+        ) from error
     if scoring.heads != heads:
         raise UserError(
-            t("{key} in config.json is for {heads} heads, and the model has {given}", KEY, scoring.heads, heads),
+            t(
+                "{key} in config.json is for {heads} heads, and the model has {given}",
+                SCORING_CONFIG_KEY,
+                scoring.heads,
+                heads,
+            ),
             where=where,
         )
     return scoring
 
 
-def choose_label(config: Any, label: str, where: str) -> None:
+def set_score_label(config: Any, label: str, where: str) -> None:
     """Set a classifier's config to score by this label. Raises UserError if it has no such label."""
     names = [str(config.id2label[n]) for n in range(config.num_labels)]
     chosen = next((name for name in names if name.casefold() == label.casefold()), None)
@@ -153,4 +160,4 @@ def choose_label(config: Any, label: str, where: str) -> None:
         scoring = Scoring(tuple(names), tuple(float(name == chosen) for name in names))
     else:
         scoring = Scoring(tuple(names), label=chosen)
-    setattr(config, KEY, scoring.to_config())
+    setattr(config, SCORING_CONFIG_KEY, scoring.to_config())

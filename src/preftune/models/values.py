@@ -8,7 +8,7 @@ from dataclasses import replace
 import numpy as np
 import torch
 
-from preftune.data.packing.batch import collate, microbatches
+from preftune.data.packing.batch import collate, plan_microbatches
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.losses.advantages import moments
 from preftune.models.policy import LanguageModel, RewardModel
@@ -18,7 +18,7 @@ Values = list[np.ndarray]
 
 
 @torch.no_grad()
-def response_values(
+def compute_response_values(
     model: LanguageModel | RewardModel,
     tokenized: Sequence[TokenizedRecord],
     budget: int = 4096,
@@ -30,7 +30,7 @@ def response_values(
     """
     model.eval()
     values: dict[int, np.ndarray] = {}
-    for part in microbatches(tokenized, budget):
+    for part in plan_microbatches(tokenized, budget):
         batch = collate([tokenized[i] for i in part])
         device_batch = batch.to(model.backbone.device)
         if isinstance(model, RewardModel):
@@ -44,7 +44,7 @@ def response_values(
 
 
 @torch.no_grad()
-def token_values(
+def compute_token_values(
     model: LanguageModel | RewardModel, tokenized: Sequence[TokenizedRecord], budget: int = 4096
 ) -> Values:
     """Compute the log-probability of every token in the loss, or a reward model's score after it.
@@ -54,7 +54,7 @@ def token_values(
     was_training = model.training
     model.eval()
     values: dict[int, np.ndarray] = {}
-    for part in microbatches(tokenized, budget):
+    for part in plan_microbatches(tokenized, budget):
         batch = collate([tokenized[i] for i in part]).to(model.backbone.device)
         if isinstance(model, RewardModel):
             per_token = model.token_scores(batch)
@@ -78,7 +78,7 @@ def fit_normaliser(
     if which == "none":
         return
     model.scoring = replace(model.scoring, mean=0.0, std=1.0)
-    scores = response_values(model, tokenized, budget)
+    scores = compute_response_values(model, tokenized, budget)
     if which == "best":
         ranks = [np.where(np.isnan(record.scores), -np.inf, record.scores) for record in tokenized]
         scores = [values[rank == rank.max()] for values, rank in zip(scores, ranks, strict=True)]

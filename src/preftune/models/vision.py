@@ -19,10 +19,10 @@ from preftune.data.packing.images import PromptImages
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.models.rounding import TOLERANCE
+from preftune.models.rounding import HIDDEN_STATE_TOLERANCE
 
 
-def parts_beside_text(model: Any) -> dict[str, nn.Module]:
+def find_non_text_modules(model: Any) -> dict[str, nn.Module]:
     """Return a transformers model's vision and audio modules, by name; empty for a text-only model."""
     parts = dict(model.base_model.named_children())
     text = model.get_decoder()
@@ -32,7 +32,7 @@ def parts_beside_text(model: Any) -> dict[str, nn.Module]:
 
 
 @torch.no_grad()
-def prove_images(backbone: Any, prompts: Iterable[PromptImages | None]) -> None:
+def verify_image_packing(backbone: Any, prompts: Iterable[PromptImages | None]) -> None:
     """Verify that packing reproduces the model's outputs on image prompts, else fall back to padding with a notice.
 
     The check runs once, on the shortest prompt. Raises UserError if padded rows don't reproduce them either.
@@ -52,7 +52,7 @@ def prove_images(backbone: Any, prompts: Iterable[PromptImages | None]) -> None:
     responses = (text[:2], text[:3], text[:1])
     record = TokenizedRecord("probe", "", ids, responses, (True,) * 3, np.zeros(3), np.zeros((3, 3)), images=images)
     batch = collate([record]).to(backbone.device)
-    with backbone.unrounded():  # bf16 rounding could hide that the tokens of an image attend to each other
+    with backbone.compute_in_fp32():  # bf16 rounding could hide that the tokens of an image attend to each other
         backbone.use_packed(False)
         expected = backbone.decoder(**inputs, use_cache=False).last_hidden_state[0]
         try:
@@ -79,28 +79,28 @@ def prove_images(backbone: Any, prompts: Iterable[PromptImages | None]) -> None:
 
 def _states_match(actual: torch.Tensor, expected: torch.Tensor) -> bool:
     """Return whether two fp32 hidden states are equal within rounding."""
-    return bool((actual - expected).abs().max() < TOLERANCE[torch.float32] * expected.abs().max())
+    return bool((actual - expected).abs().max() < HIDDEN_STATE_TOLERANCE[torch.float32] * expected.abs().max())
 
 
-FILES = ("processor_config.json", "preprocessor_config.json", "video_preprocessor_config.json")
+PROCESSOR_FILES = ("processor_config.json", "preprocessor_config.json", "video_preprocessor_config.json")
 """The files that configure image, audio and video preprocessing. Other programs do not start without them."""
 
 
-def reads_images(config: Any) -> bool:
+def is_vision_language_model(config: Any) -> bool:
     """Return whether a model with this config accepts images."""
     return type(config) in MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
 
 
-def processor_files(path: str) -> dict[str, bytes]:
+def read_processor_files(path: str) -> dict[str, bytes]:
     """Read the processor config files of a local or Hub model, by name."""
     options = {"_raise_exceptions_for_missing_entries": False, "_raise_exceptions_for_connection_errors": False}
-    files = {name: cached_file(path, name, **options) for name in FILES}
+    files = {name: cached_file(path, name, **options) for name in PROCESSOR_FILES}
     return {name: open(file, "rb").read() for name, file in files.items() if file is not None}
 
 
-def read_processor(path: str, config: Any, tokenizer: Any) -> Any:
+def load_processor(path: str, config: Any, tokenizer: Any) -> Any:
     """Load the model's processor with this tokenizer. Video is left out: transformers needs torchvision for it."""
-    class_names = (json.loads(content).get("processor_class") for content in processor_files(path).values())
+    class_names = (json.loads(content).get("processor_class") for content in read_processor_files(path).values())
     class_name = next(filter(None, class_names), "")
     processor_class: Any = getattr(transformers, class_name, None) or PROCESSOR_MAPPING[type(config)]
 

@@ -18,15 +18,15 @@ from rich.console import Console
 
 from preftune.config import earlier
 from preftune.config import file as configfile
-from preftune.config.model_name import EARLIER_SMALL, SMALL, hub_name
+from preftune.config.model_name import LEGACY_SMALL_MODEL, SMALL_MODEL, resolve_hub_id
 from preftune.config.run import RunConfig
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.directory import ALARM_FILE
-from preftune.runs.hub import go_on_with
-from preftune.runs.manifest import RunManifest, flat, is_in, read_manifest
+from preftune.runs.hub import pin_commit
+from preftune.runs.manifest import RunManifest, flatten_redacted, is_key_covered, read_manifest
 
-MAY_CHANGE = frozenset(
+MUTABLE_ON_RESUME = frozenset(
     {
         "output",
         "resume",
@@ -64,7 +64,7 @@ MAY_CHANGE = frozenset(
 )
 """Config keys that may change on resume, because they affect results only through rounding."""
 
-COLUMNS = frozenset({"data.columns", "data.format", "eval_data.columns", "eval_data.format"})
+COLUMN_SETTINGS = frozenset({"data.columns", "data.format", "eval_data.columns", "eval_data.format"})
 """Config keys that may change on resume as long as the records stay the same."""
 
 Config = TypeVar("Config", bound=RunConfig)
@@ -94,31 +94,31 @@ class ResumeState:
         return self.manifest is not None and self.manifest.rules == 1
 
 
-def given(config: BaseModel) -> tuple[str, ...]:
+def list_explicit_settings(config: BaseModel) -> tuple[str, ...]:
     """Return the dotted names of the settings that the user set explicitly."""
-    return tuple(name for name, _ in flat(config.model_dump(mode="json", exclude_unset=True)))
+    return tuple(name for name, _ in flatten_redacted(config.model_dump(mode="json", exclude_unset=True)))
 
 
-def read_config(kind: type[Config], run: RunManifest) -> Config | None:
+def read_recorded_config(kind: type[Config], run: RunManifest) -> Config | None:
     """Return the config that a run recorded, or None if this release rejects it."""
     recorded = dict(run.config)
-    if recorded.get("model") == SMALL and run.model_commit is None:
-        recorded["model"] = EARLIER_SMALL
+    if recorded.get("model") == SMALL_MODEL and run.model_commit is None:
+        recorded["model"] = LEGACY_SMALL_MODEL
     try:
-        return configfile.load(kind, None, base=earlier.complete(kind, recorded))
+        return configfile.load_config(kind, None, base=earlier.fill_legacy_defaults(kind, recorded))
     except UserError:
         return None
 
 
-def as_today(kind: type[RunConfig], run: RunManifest) -> RunManifest:
+def migrate_manifest(kind: type[RunConfig], run: RunManifest) -> RunManifest:
     """Return the manifest as this release would have written it, with renamed and newly added settings."""
-    config = read_config(kind, run)
+    config = read_recorded_config(kind, run)
     if config is None:
         return run
     return run.model_copy(update={"config": config.model_dump(mode="json")})
 
 
-def as_begun(config: Config, console: Console, resume: ResumeState | None = None) -> Config:
+def restore_original_settings(config: Config, console: Console, resume: ResumeState | None = None) -> Config:
     """Return the config with the resumed run's values for all settings that the user sets neither now nor originally.
 
     Releases until 81b9547 did not record which settings were explicit. Their runs keep every setting that is unset now.
@@ -126,16 +126,16 @@ def as_begun(config: Config, console: Console, resume: ResumeState | None = None
     run = (resume or ResumeState.read(config)).manifest
     if run is None:
         return config
-    original = read_config(type(config), run)
+    original = read_recorded_config(type(config), run)
     if original is None:
         return config
-    if config.model == SMALL and original.model == EARLIER_SMALL:
+    if config.model == SMALL_MODEL and original.model == LEGACY_SMALL_MODEL:
         config = config.model_copy(update={"model": original.model})
     elif run.model_commit:
-        go_on_with(hub_name(config.model), run.model_commit)
+        pin_commit(resolve_hub_id(config.model), run.model_commit)
     overrides = []
-    for key, value in _left_out(config, original):
-        if is_in(key, MAY_CHANGE) or _gave(run, key):
+    for key, value in _find_changed_defaults(config, original):
+        if is_key_covered(key, MUTABLE_ON_RESUME) or _was_explicit(run, key):
             continue
         encoded = json.dumps(value)
         if "***" not in encoded:  # a redacted secret cannot be restored
@@ -143,7 +143,7 @@ def as_begun(config: Config, console: Console, resume: ResumeState | None = None
     if not overrides:
         return config
     try:
-        restored = configfile.load(type(config), None, overrides, base=config.model_dump(mode="json"))
+        restored = configfile.load_config(type(config), None, overrides, base=config.model_dump(mode="json"))
     except UserError:  # they conflict with the current settings; the run is rejected later, with all differences
         return config
     if os.environ.get("RANK", "0") == "0":
@@ -152,7 +152,7 @@ def as_begun(config: Config, console: Console, resume: ResumeState | None = None
     return restored
 
 
-def changed_to_go_on(now: RunConfig, then: Mapping[str, Any]) -> set[str]:
+def find_extending_settings(now: RunConfig, then: Mapping[str, Any]) -> set[str]:
     """Return the settings that may differ from the recorded config because they extend the run; empty if none does.
 
     These are `epochs` and `max_steps`, and `alarms` if an alarm stopped the run. Raises UserError if that alarm would
@@ -162,9 +162,11 @@ def changed_to_go_on(now: RunConfig, then: Mapping[str, Any]) -> set[str]:
     after = (now.epochs, _step_limit(now.max_steps))
     longer = before != after and after[0] >= before[0] and after[1] >= before[1]
     changed = {"epochs", "max_steps"} if longer else set[str]()
-    if not _alarm_ends(then) or not (Path(now.output) / ALARM_FILE).exists():
+    if not _alarm_stops_run(then) or not (Path(now.output) / ALARM_FILE).exists():
         return changed
-    if not _alarm_ends(now.model_dump(mode="json")) and any(is_in(name, ["alarms"]) for name in given(now)):
+    if not _alarm_stops_run(now.model_dump(mode="json")) and any(
+        is_key_covered(name, ["alarms"]) for name in list_explicit_settings(now)
+    ):
         return changed | {"alarms"}
     if longer:
         fix = "Read its responses in the report. To train it for longer all the same, add alarms.action=warn."
@@ -176,23 +178,23 @@ def _step_limit(max_steps: int | None) -> float:
     return math.inf if max_steps is None else max_steps
 
 
-def _alarm_ends(config: Mapping[str, Any]) -> bool:
+def _alarm_stops_run(config: Mapping[str, Any]) -> bool:
     """Return whether an alarm stops a run with this config."""
     return (config.get("alarms") or {}).get("action", "warn") != "warn"
 
 
-def _gave(run: RunManifest, key: str) -> bool:
+def _was_explicit(run: RunManifest, key: str) -> bool:
     """Return whether the user is known to have set this setting, or a part of it, when the run started."""
-    return any(is_in(name, [key]) or is_in(key, [name]) for name in run.given or ())
+    return any(is_key_covered(name, [key]) or is_key_covered(key, [name]) for name in run.given or ())
 
 
-def _left_out(current: BaseModel, original: BaseModel, section: str = "") -> Iterator[tuple[str, Any]]:
+def _find_changed_defaults(current: BaseModel, original: BaseModel, section: str = "") -> Iterator[tuple[str, Any]]:
     """Yield the settings that are unset now and originally had another value, with that value as JSON data."""
     recorded: Mapping[str, Any] = original.model_dump(mode="json")
     for name in type(current).model_fields:
         value = getattr(current, name)
         original_value = getattr(original, name)
         if isinstance(value, BaseModel) and isinstance(original_value, BaseModel):
-            yield from _left_out(value, original_value, f"{section}{name}.")
+            yield from _find_changed_defaults(value, original_value, f"{section}{name}.")
         elif value != original_value and name not in current.model_fields_set:
             yield f"{section}{name}", recorded[name]

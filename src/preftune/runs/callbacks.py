@@ -10,11 +10,11 @@ from typing import Any
 
 from preftune.errors import UserError
 from preftune.language import listed, t
-from preftune.runs.own_code import load
+from preftune.runs.own_code import load_custom_object
 
-MOMENTS = ("before_step", "after_step", "after_evaluation", "after_rollout", "at_end")
+HOOK_NAMES = ("before_step", "after_step", "after_evaluation", "after_rollout", "at_end")
 """The methods that a callback may define. Each takes a `Moment`."""
-_ELSEWHERE = {
+_HOOKS_BY_TRANSFORMERS_NAME = {
     "on_step_begin": "before_step",
     "on_step_end": "after_step",
     "on_log": "after_step",
@@ -54,7 +54,7 @@ class Callbacks:
 
     def __init__(self, words: Sequence[str]) -> None:
         """Load the callbacks. Raises UserError if one is missing or defines none of the hooks."""
-        self._callbacks = {spec: _open(spec) for spec in words}
+        self._callbacks = {spec: _load_callback(spec) for spec in words}
         self.error: UserError | None = None
         """Why a callback failed. The run ends after the step in which it did."""
         self.stopped = ""
@@ -63,7 +63,7 @@ class Callbacks:
     def __bool__(self) -> bool:
         return bool(self._callbacks)
 
-    def wants(self, name: str) -> bool:
+    def has_hook(self, name: str) -> bool:
         """Return whether any callback defines this hook."""
         return any(hasattr(callback, name) for callback in self._callbacks.values())
 
@@ -98,8 +98,8 @@ class Callbacks:
         )
 
 
-def _open(spec: str) -> Any:
-    callback = load(spec, "callback")
+def _load_callback(spec: str) -> Any:
+    callback = load_custom_object(spec, "callback")
     if inspect.isclass(callback):
         try:
             callback = callback()
@@ -107,11 +107,13 @@ def _open(spec: str) -> Any:
             raise UserError(
                 t("the callback cannot be made: {kind}: {error}", type(error).__name__, error), where=spec
             ) from error
-    if not any(hasattr(callback, name) for name in MOMENTS):
+    if not any(hasattr(callback, name) for name in HOOK_NAMES):
         hints = [
-            t("{name} is {ours} here", name, hook) for name, hook in _ELSEWHERE.items() if name in vars(type(callback))
+            t("{name} is {ours} here", name, hook)
+            for name, hook in _HOOKS_BY_TRANSFORMERS_NAME.items()
+            if name in vars(type(callback))
         ]
         raise UserError(
-            t("a callback needs one of the methods {names}", ", ".join(MOMENTS)), where=spec, fix=listed(hints, ". ")
+            t("a callback needs one of the methods {names}", ", ".join(HOOK_NAMES)), where=spec, fix=listed(hints, ". ")
         )
     return callback

@@ -8,31 +8,31 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from preftune.config.model_name import hub_name
+from preftune.config.model_name import resolve_hub_id
 from preftune.runs.directory import FINAL, RunDirectory
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import RunManifest
 from preftune.runs.metrics import read_metrics
 from preftune.runs.other_programs import (
-    HUB,
-    IMAGES,
-    SCORES,
-    TEXT,
-    TEXT_OF_IMAGES,
-    Way,
-    as_markdown,
-    name_of,
-    score_formula,
-    ways,
+    HUB_PROGRAM_NAME,
+    IMAGE_TEXT_TO_TEXT,
+    TEXT_CLASSIFICATION,
+    TEXT_GENERATION,
+    TEXT_TO_IMAGE,
+    UsageExample,
+    build_usage_examples,
+    portable_model_name,
+    read_score_formula,
+    usage_examples_to_markdown,
 )
 
-CARD = "README.md"
+CARD_FILE = "README.md"
 _HUB_ID = re.compile(r"[\w.-]+/[\w.-]+")
-_USE = "## Use it\n\n"
+_USAGE_HEADING = "## Use it\n\n"
 _NOT_RESULTS = {"step", "kind", "seconds", "peak_memory", "records", "compared", "nonfinite"}
 
 
-def write_card(directory: RunDirectory, step: int | None = None) -> None:
+def write_model_card(directory: RunDirectory, step: int | None = None) -> None:
     """Write the card next to the final model, if there is one. `step` is that model's step (None: the last)."""
     manifest = directory.manifest()
     if manifest is None or not directory.final.is_dir():
@@ -42,52 +42,56 @@ def write_card(directory: RunDirectory, step: int | None = None) -> None:
         evaluations = [row for row in read_metrics(directory.metrics.path) if row["kind"] == "eval"]
     if step is not None:
         evaluations = [row for row in evaluations if row["step"] <= step]
-    kind = kind_of(directory.final)
-    formula = score_formula(directory.final)
-    text = card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula)
-    replace_file(directory.final / CARD, text.encode())
+    kind = detect_pipeline_tag(directory.final)
+    formula = read_score_formula(directory.final)
+    text = render_model_card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula)
+    write_atomically(directory.final / CARD_FILE, text.encode())
 
 
-def is_ours(model: Path) -> bool:
+def is_trained_by_preftune(model: Path) -> bool:
     """Return whether the card in a model's folder says that Preftune trained it."""
-    card = model / CARD
+    card = model / CARD_FILE
     return card.is_file() and "\n- preftune\n" in card.read_text(encoding="utf-8", errors="replace")
 
 
-def kind_of(model: Path) -> str:
+def detect_pipeline_tag(model: Path) -> str:
     """Return the Hugging Face pipeline tag of the model in this folder."""
-    config = _json(model / "config.json")
+    config = _read_json_if_present(model / "config.json")
     if any("ForSequenceClassification" in name for name in config.get("architectures") or []):
-        return SCORES
+        return TEXT_CLASSIFICATION
     if (model / "model_index.json").exists():
-        return IMAGES
+        return TEXT_TO_IMAGE
     if "vision_config" in config:
-        return TEXT_OF_IMAGES
-    return TEXT
+        return IMAGE_TEXT_TO_TEXT
+    return TEXT_GENERATION
 
 
-def ways_of(folder: Path, model: str, name: str) -> tuple[Way, ...]:
+def usage_examples_for_folder(folder: Path, model: str, name: str) -> tuple[UsageExample, ...]:
     """Return usage examples for the model in `folder`, called `model` in commands and `name` in other programs."""
-    return ways(model, name, kind_of(folder), score_formula(folder))
+    return build_usage_examples(model, name, detect_pipeline_tag(folder), read_score_formula(folder))
 
 
-def card(
-    name: str, run: RunManifest, evaluations: Sequence[Mapping[str, Any]], kind: str = TEXT, formula: str = "logits[0]"
+def render_model_card(
+    name: str,
+    run: RunManifest,
+    evaluations: Sequence[Mapping[str, Any]],
+    kind: str = TEXT_GENERATION,
+    formula: str = "logits[0]",
 ) -> str:
     """Render the card. `kind` is the pipeline tag, and `formula` how a reward model computes its score."""
     from huggingface_hub import ModelCardData
 
     start = str(run.config.get("model", ""))
-    base = base_model(start)
+    base = find_base_model(start)
     tags = ["preftune", run.method]
     purpose = ""
-    if kind == SCORES:
+    if kind == TEXT_CLASSIFICATION:
         tags.append("reward-model")
         purpose = " to score responses"
     data = ModelCardData(
         base_model=base,
-        datasets=list(dict.fromkeys(_data_sets(run.config))) or None,
-        library_name="diffusers" if kind == IMAGES else "transformers",
+        datasets=list(dict.fromkeys(_hub_dataset_ids(run.config))) or None,
+        library_name="diffusers" if kind == TEXT_TO_IMAGE else "transformers",
         pipeline_tag=kind,
         tags=tags,
         model_name=None,
@@ -95,16 +99,18 @@ def card(
     if base:
         source = f"[{base}](https://huggingface.co/{base})"
     else:
-        source = f"`{_public(start)}`"
-    files = "".join(f"| `{_public(file)}` | `{digest}` |\n" for file, digest in run.data.items())
-    settings = json.dumps({key: _public(value) for key, value in run.config.items()}, indent=2, ensure_ascii=False)
+        source = f"`{_strip_directories(start)}`"
+    files = "".join(f"| `{_strip_directories(file)}` | `{digest}` |\n" for file, digest in run.data.items())
+    settings = json.dumps(
+        {key: _strip_directories(value) for key, value in run.config.items()}, indent=2, ensure_ascii=False
+    )
     versions = ", ".join(f"{package} {number}" for package, number in run.sessions[-1].versions.items())
     parts = [
         f"---\n{data.to_yaml()}\n---\n",
         f"# {name}\n",
         f"{source}, trained with `{run.method}` by Preftune{purpose}.\n",
-        _use(".", name_of(name), kind, formula),
-        *(_results(row) for row in evaluations),
+        _render_usage_section(".", portable_model_name(name), kind, formula),
+        *(_render_results_table(row) for row in evaluations),
         f"## Data\n\n| file | SHA-256 |\n| --- | --- |\n{files}",
         f"## Settings\n\n<details><summary>All settings</summary>\n\n```json\n{settings}\n```\n\n</details>\n\n"
         f"Versions: {versions}.\n",
@@ -112,26 +118,35 @@ def card(
     return "\n".join(parts)
 
 
-def _use(model: str, name: str, kind: str, formula: str) -> str:
+def _render_usage_section(model: str, name: str, kind: str, formula: str) -> str:
     """Render the usage section, for the model's folder (`model` is ".") or for its name on the Hub."""
-    examples = ways(model, name, kind, formula)
+    examples = build_usage_examples(model, name, kind, formula)
     if model == ".":
-        return f"{_USE}In the folder of this file:\n\n{as_markdown(examples)}"
-    return _USE + as_markdown(tuple(example for example in examples if example.name != HUB))
+        return f"{_USAGE_HEADING}In the folder of this file:\n\n{usage_examples_to_markdown(examples)}"
+    return _USAGE_HEADING + usage_examples_to_markdown(
+        tuple(example for example in examples if example.name != HUB_PROGRAM_NAME)
+    )
 
 
-def on_the_hub(text: str, repo: str, formula: str = "logits[0]") -> str:
+def adapt_card_for_hub(text: str, repo: str, formula: str = "logits[0]") -> str:
     """Rewrite a card's usage section to refer to the Hub repository `repo`."""
-    before, heading, after = text.partition(_USE)
+    before, heading, after = text.partition(_USAGE_HEADING)
     if not heading:
         return text
-    kind = next((kind for kind in (SCORES, IMAGES, TEXT_OF_IMAGES) if f"pipeline_tag: {kind}" in before), TEXT)
+    kind = next(
+        (
+            kind
+            for kind in (TEXT_CLASSIFICATION, TEXT_TO_IMAGE, IMAGE_TEXT_TO_TEXT)
+            if f"pipeline_tag: {kind}" in before
+        ),
+        TEXT_GENERATION,
+    )
     next_heading = re.search(r"^## ", after, re.MULTILINE)
     rest = after[next_heading.start() :] if next_heading else ""
-    return f"{before}{_use(repo, name_of(repo), kind, formula)}\n{rest}"
+    return f"{before}{_render_usage_section(repo, portable_model_name(repo), kind, formula)}\n{rest}"
 
 
-def _results(row: Mapping[str, Any]) -> str:
+def _render_results_table(row: Mapping[str, Any]) -> str:
     """Render one evaluation as a Markdown table."""
     lines = []
     for key, value in row.items():
@@ -148,20 +163,20 @@ def _results(row: Mapping[str, Any]) -> str:
     return f"## Evaluation\n\n{records}| metric | value | 95% interval |\n| --- | --- | --- |\n{''.join(lines)}"
 
 
-def base_model(start: str) -> str | None:
+def find_base_model(start: str) -> str | None:
     """Return the Hub id of the original base model, following earlier stages' cards, or None if it has none."""
     folder = Path(start).expanduser()
     if folder.exists():
-        card_file = folder / CARD
+        card_file = folder / CARD_FILE
         if not card_file.is_file():
             return None
         text = card_file.read_text(encoding="utf-8", errors="replace")
         match = re.match(r"---\n(?:.*\n)*?base_model: *([\w.-]+/[\w.-]+) *\n(?:.*\n)*?---\n", text)
         return match[1] if match else None
-    return hub_name(start).partition("@")[0] or None
+    return resolve_hub_id(start).partition("@")[0] or None
 
 
-def _data_sets(config: Mapping[str, Any]) -> Iterator[str]:
+def _hub_dataset_ids(config: Mapping[str, Any]) -> Iterator[str]:
     """Yield the Hub ids of the datasets as `owner/name`, without subset and split."""
     for section in ("data", "eval_data"):
         for path in (config.get(section) or {}).get("path", ()):
@@ -170,22 +185,22 @@ def _data_sets(config: Mapping[str, Any]) -> Iterator[str]:
                 yield name
 
 
-def _public(value: Any) -> Any:
+def _strip_directories(value: Any) -> Any:
     """Reduce paths to file names: a card is public, and directories reveal details of a machine and its users."""
     if isinstance(value, Mapping):
-        return {key: _public(inner) for key, inner in value.items()}
+        return {key: _strip_directories(inner) for key, inner in value.items()}
     if isinstance(value, list | tuple):
-        return [_public(inner) for inner in value]
+        return [_strip_directories(inner) for inner in value]
     if isinstance(value, str):
         return ", ".join(Path(part).name if part.startswith(("/", "~", "..")) else part for part in value.split(", "))
     return value
 
 
-def _json(file: Path) -> dict[str, Any]:
+def _read_json_if_present(file: Path) -> dict[str, Any]:
     content: dict[str, Any] = json.loads(file.read_text(encoding="utf-8")) if file.is_file() else {}
     return content
 
 
-def final_model(folder: Path) -> Path:
+def resolve_final_model(folder: Path) -> Path:
     """Return `final/` if `folder` is a run, otherwise `folder` itself."""
     return folder / FINAL if (folder / FINAL).is_dir() else folder

@@ -28,14 +28,21 @@ from torch import Tensor
 
 from preftune.errors import NonFiniteError, UserError
 from preftune.language import listed, t
-from preftune.runs.device import GPUS
+from preftune.runs.device import GPU_TYPES
 from preftune.runs.distributed import Processes
-from preftune.runs.durable import explained, failpoint, let_others_read, sha256_of, sync_directory, sync_file
-from preftune.runs.shards import PREFIX, Like, local, part_of, read_shards, write_shards
+from preftune.runs.durable import (
+    apply_default_permissions,
+    explain_io_errors,
+    failpoint,
+    file_sha256,
+    sync_directory,
+    sync_file,
+)
+from preftune.runs.shards import SHARD_PREFIX, ShardingLookup, read_shards, shard_like, to_local_tensor, write_shards
 
-FORMAT = 1
-MANIFEST = "manifest.json"
-STATE = "state.json"
+FORMAT_VERSION = 1
+MANIFEST_FILE = "manifest.json"
+STATE_FILE = "state.json"
 _SUFFIX = ".safetensors"
 _STEP = re.compile(r"step-(\d{8,})")
 _TEMPORARY = ".tmp-"  # incomplete: deleted by `recover_checkpoint`
@@ -59,13 +66,15 @@ class Checkpoint:
         """Read the tensors of `group` from disk."""
         return load_file(self.path / f"{group}{_SUFFIX}", device=str(device))
 
-    def everything(self, like: Like = lambda group, name: None) -> dict[str, dict[str, Tensor]]:
+    def load_all_tensors(self, like: ShardingLookup = lambda group, name: None) -> dict[str, dict[str, Tensor]]:
         """Read all groups from disk. For tensors that `like` marks as sharded, returns this process's shard."""
-        if any(self.path.glob(f"{PREFIX}*")):
+        if any(self.path.glob(f"{SHARD_PREFIX}*")):
             return {**{group: {} for group in self.groups}, **read_shards(self.path, like)}
         groups = {}
         for group in self.groups:
-            groups[group] = {name: part_of(tensor, like(group, name)) for name, tensor in self.tensors(group).items()}
+            groups[group] = {
+                name: shard_like(tensor, like(group, name)) for name, tensor in self.tensors(group).items()
+            }
         return groups
 
 
@@ -76,10 +85,10 @@ def step_path(root: Path, step: int) -> Path:
 
 def saved_steps(root: Path) -> list[int]:
     """Return the steps that have a checkpoint with a manifest, oldest first, without verifying them."""
-    return sorted(step for step, path in _step_directories(root) if (path / MANIFEST).is_file())
+    return sorted(step for step, path in _step_directories(root) if (path / MANIFEST_FILE).is_file())
 
 
-def save(
+def save_checkpoint(
     root: Path,
     step: int,
     tensors: Mapping[str, Mapping[str, Tensor]],
@@ -101,11 +110,11 @@ def save(
     if keep < 1:
         raise ValueError(f"keep must be at least 1, not {keep}")
     state_bytes = _to_json(state)
-    _refuse_nonfinite(tensors, world)
+    _require_finite(tensors, world)
     first = world is None or world.first
     final = step_path(root, step)
     temporary = root / f"{_TEMPORARY}{final.name}"
-    with explained(t("saving the checkpoint of step {step}", step), final):
+    with explain_io_errors(t("saving the checkpoint of step {step}", step), final):
         try:
             if first:
                 root.mkdir(parents=True, exist_ok=True)
@@ -115,7 +124,7 @@ def save(
                 files = _write_tensors(temporary, tensors)
                 extra = {}
             else:
-                files = _write_parts(temporary, tensors, world)
+                files = _write_sharded(temporary, tensors, world)
                 extra = {"groups": list(tensors)}
             if first:
                 _write_manifest(temporary, step, files, state_bytes, extra)
@@ -125,17 +134,17 @@ def save(
                 shutil.rmtree(temporary, ignore_errors=True)
             raise
     if first:
-        _rotate(root, step, keep, protect)
+        _remove_old_checkpoints(root, step, keep, protect)
     return final
 
 
-def load(path: Path, *, verify: bool = True) -> Checkpoint:
+def load_checkpoint(path: Path, *, verify: bool = True) -> Checkpoint:
     """Load the checkpoint in `path` and verify every byte. Raises UserError if it is missing, incomplete or altered.
 
     Pass `verify=False` if another process has already verified it.
     """
-    with explained("reading the checkpoint", path):
-        manifest = _manifest(path, verify)
+    with explain_io_errors("reading the checkpoint", path):
+        manifest = _read_verified_manifest(path, verify)
         state = read_state(path)
     groups = manifest.get("groups") or [
         name.removesuffix(_SUFFIX) for name in manifest["files"] if name.endswith(_SUFFIX)
@@ -145,7 +154,7 @@ def load(path: Path, *, verify: bool = True) -> Checkpoint:
 
 def read_state(path: Path) -> dict[str, Any]:
     """Read a checkpoint's state, converting that of release a55290e, which kept the data cursor outside `online`."""
-    state: dict[str, Any] = json.loads((path / STATE).read_bytes())
+    state: dict[str, Any] = json.loads((path / STATE_FILE).read_bytes())
     if not {"cursor", "progress"} <= state.keys():
         return state
     position = state["cursor"]
@@ -155,7 +164,7 @@ def read_state(path: Path) -> dict[str, Any]:
     return {"source": position, "progress": progress, "rng": state["rng"]}
 
 
-def load_latest(root: Path) -> Checkpoint | None:
+def load_latest_checkpoint(root: Path) -> Checkpoint | None:
     """Load the newest valid checkpoint under `root`, with the `problems` of skipped ones, or None if there is none.
 
     Raises UserError if all existing checkpoints are broken: starting over is then the user's decision.
@@ -163,7 +172,7 @@ def load_latest(root: Path) -> Checkpoint | None:
     problems: list[str] = []
     for _, path in sorted(_step_directories(root), reverse=True):
         try:
-            checkpoint = load(path)
+            checkpoint = load_checkpoint(path)
         except UserError as error:
             problems.append(error.message)
             continue
@@ -174,13 +183,13 @@ def load_latest(root: Path) -> Checkpoint | None:
     return None
 
 
-def recover(root: Path) -> Checkpoint | None:
+def recover_checkpoint(root: Path) -> Checkpoint | None:
     """Clean up after a crash and load the latest checkpoint. Only for the process that holds the run's lock.
 
     Removes incomplete saves, and renames broken checkpoints newer than the returned one to `broken-...`, so that they
     are not used again.
     """
-    with explained("removing incomplete checkpoints", root):
+    with explain_io_errors("removing incomplete checkpoints", root):
         for path in _children(root):
             if path.name.startswith(_TEMPORARY):
                 shutil.rmtree(path)
@@ -190,7 +199,7 @@ def recover(root: Path) -> Checkpoint | None:
                     shutil.rmtree(path)
                 else:
                     os.rename(path, original)
-        checkpoint = load_latest(root)
+        checkpoint = load_latest_checkpoint(root)
         if checkpoint and checkpoint.problems:
             for step, path in _step_directories(root):
                 if step > checkpoint.step:
@@ -202,7 +211,7 @@ def recover(root: Path) -> Checkpoint | None:
     return checkpoint
 
 
-def rng_state() -> dict[str, Any]:
+def get_rng_state() -> dict[str, Any]:
     """Return the state of every global RNG (Python, NumPy, torch on the CPU and on GPUs) as JSON data."""
     version, words, gauss = random.getstate()
     numpy_state: dict[str, Any] = dict(np.random.get_state(legacy=False))
@@ -210,21 +219,21 @@ def rng_state() -> dict[str, Any]:
     return {
         "python": [version, list(words), gauss],
         "numpy": numpy_state,
-        "torch": _encode(torch.get_rng_state()),
-        **{kind: [_encode(generator.get_state()) for generator in _generators(kind)] for kind in GPUS},
+        "torch": _encode_rng(torch.get_rng_state()),
+        **{kind: [_encode_rng(generator.get_state()) for generator in _generators(kind)] for kind in GPU_TYPES},
     }
 
 
-def restore_rng(state: Mapping[str, Any]) -> None:
+def set_rng_state(state: Mapping[str, Any]) -> None:
     """Restore what `get_rng_state` returned. GPUs that no longer exist are skipped."""
     version, words, gauss = state["python"]
     random.setstate((version, tuple(words), gauss))
     key = np.asarray(state["numpy"]["state"]["key"], dtype=np.uint32)
     np.random.set_state({**state["numpy"], "state": {**state["numpy"]["state"], "key": key}})
-    torch.set_rng_state(_decode(state["torch"]))
-    for kind in GPUS:
+    torch.set_rng_state(_decode_rng(state["torch"]))
+    for kind in GPU_TYPES:
         for generator, saved in zip(_generators(kind), state.get(kind, []), strict=False):
-            generator.set_state(_decode(saved))
+            generator.set_state(_decode_rng(saved))
 
 
 def _generators(kind: str) -> Sequence[torch.Generator]:
@@ -239,11 +248,11 @@ def _generators(kind: str) -> Sequence[torch.Generator]:
     return generators
 
 
-Files = dict[str, dict[str, Any]]
+FileDigests = dict[str, dict[str, Any]]
 """Size and SHA-256 of each file, by name."""
 
 
-def _write_tensors(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]]) -> Files:
+def _write_tensors(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]]) -> FileDigests:
     """Write one file per group, directly from the tensors.
 
     `torch.distributed.checkpoint`, which `_write_sharded` uses, copies them first, which doubles memory and time.
@@ -254,35 +263,35 @@ def _write_tensors(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]])
             path = directory / f"{group}{_SUFFIX}"
             _write_group(path, named)
             failpoint(f"checkpoint.{path.name}")
-            sealed[path.name] = pool.submit(_seal, path)
+            sealed[path.name] = pool.submit(_sync_and_hash, path)
     return {name: future.result() for name, future in sealed.items()}
 
 
-def _write_parts(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]], world: Processes) -> Files:
+def _write_sharded(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]], world: Processes) -> FileDigests:
     """Write one file per process, with its shards of all groups."""
     world.share(None)  # wait until the directory exists
     write_shards(directory, tensors)
     failpoint("checkpoint.shard")
-    assigned = sorted(directory.glob(f"{PREFIX}*"))[world.rank :: world.size]
-    sealed = world.gather({path.name: _seal(path) for path in assigned})
+    assigned = sorted(directory.glob(f"{SHARD_PREFIX}*"))[world.rank :: world.size]
+    sealed = world.gather({path.name: _sync_and_hash(path) for path in assigned})
     return {name: digest for files in sealed for name, digest in files.items()}
 
 
-def _write_manifest(directory: Path, step: int, files: Files, state: bytes, extra: Mapping[str, Any]) -> None:
+def _write_manifest(directory: Path, step: int, files: FileDigests, state: bytes, extra: Mapping[str, Any]) -> None:
     """Write the state, and last of all the manifest."""
-    (directory / STATE).write_bytes(state)
-    failpoint(f"checkpoint.{STATE}")
-    files = {**files, STATE: _seal(directory / STATE)}
+    (directory / STATE_FILE).write_bytes(state)
+    failpoint(f"checkpoint.{STATE_FILE}")
+    files = {**files, STATE_FILE: _sync_and_hash(directory / STATE_FILE)}
     failpoint("checkpoint.before_manifest")
-    (directory / MANIFEST).write_bytes(_to_json({"format": FORMAT, "step": step, "files": files, **extra}))
+    (directory / MANIFEST_FILE).write_bytes(_to_json({"format": FORMAT_VERSION, "step": step, "files": files, **extra}))
     failpoint("checkpoint.after_manifest")
-    sync_file(directory / MANIFEST)
+    sync_file(directory / MANIFEST_FILE)
     sync_directory(directory)
 
 
-def _seal(path: Path) -> dict[str, Any]:
+def _sync_and_hash(path: Path) -> dict[str, Any]:
     sync_file(path)
-    return {"size": path.stat().st_size, "sha256": sha256_of(path)}
+    return {"size": path.stat().st_size, "sha256": file_sha256(path)}
 
 
 def _move_into_place(temporary: Path, final: Path) -> None:
@@ -303,7 +312,7 @@ def _move_into_place(temporary: Path, final: Path) -> None:
     shutil.rmtree(replaced, ignore_errors=True)
 
 
-def _rotate(root: Path, newest: int, keep: int, protect: Collection[int]) -> None:
+def _remove_old_checkpoints(root: Path, newest: int, keep: int, protect: Collection[int]) -> None:
     older = [step for step in saved_steps(root) if step <= newest]
     surplus = [step_path(root, step) for step in older[:-keep] if step not in protect]
     try:
@@ -327,7 +336,7 @@ def _write_group(path: Path, named: Mapping[str, Tensor]) -> None:
         plain[name] = contiguous.clone() if contiguous.data_ptr() in seen else contiguous
         seen.add(contiguous.data_ptr())
     save_file(plain, path)
-    let_others_read(path)
+    apply_default_permissions(path)
 
 
 def _find_nonfinite(tensors: Mapping[str, Mapping[str, Tensor]]) -> str | None:
@@ -339,7 +348,7 @@ def _find_nonfinite(tensors: Mapping[str, Mapping[str, Tensor]]) -> str | None:
     return None
 
 
-def _refuse_nonfinite(tensors: Mapping[str, Mapping[str, Tensor]], world: Processes | None) -> None:
+def _require_finite(tensors: Mapping[str, Mapping[str, Tensor]], world: Processes | None) -> None:
     bad = _find_nonfinite(tensors)
     if world is not None:
         bad = next(filter(None, world.gather(bad)), None)
@@ -348,7 +357,7 @@ def _refuse_nonfinite(tensors: Mapping[str, Mapping[str, Tensor]], world: Proces
 
 
 def _is_finite(tensor: Tensor) -> bool:
-    plain = local(tensor.detach())
+    plain = to_local_tensor(tensor.detach())
     if not plain.is_floating_point() or plain.numel() == 0:
         return True
     if plain.element_size() == 1:  # float8 has no aminmax
@@ -361,25 +370,27 @@ def _broken_checkpoint(path: Path, why: str) -> UserError:
     return UserError(t("broken checkpoint: {why}", why), where=str(path))
 
 
-def _manifest(path: Path, verify: bool) -> dict[str, Any]:
+def _read_verified_manifest(path: Path, verify: bool) -> dict[str, Any]:
     """Read a checkpoint's manifest and check the sizes of its files and, with `verify`, their hashes."""
     broken = partial(_broken_checkpoint, path)
 
     name = _STEP.fullmatch(path.name)
     try:
-        manifest = json.loads((path / MANIFEST).read_bytes())
+        manifest = json.loads((path / MANIFEST_FILE).read_bytes())
         version, step, files = manifest["format"], manifest["step"], manifest["files"]
         expected = {file: (about["size"], about["sha256"]) for file, about in files.items()}
     except FileNotFoundError:
-        raise broken(t("{manifest} is missing", MANIFEST) if path.is_dir() else "there is no such directory") from None
+        raise broken(
+            t("{manifest} is missing", MANIFEST_FILE) if path.is_dir() else "there is no such directory"
+        ) from None
     except (ValueError, KeyError, TypeError, AttributeError):
-        raise broken(t("{manifest} cannot be read", MANIFEST)) from None
-    if version != FORMAT:
-        raise broken(t("its format is {version!r}, this preftune reads {format}", version, FORMAT))
+        raise broken(t("{manifest} cannot be read", MANIFEST_FILE)) from None
+    if version != FORMAT_VERSION:
+        raise broken(t("its format is {version!r}, this preftune reads {format}", version, FORMAT_VERSION))
     if name and step != int(name[1]):
-        raise broken(t("{manifest} is of step {step}", MANIFEST, step))
-    if STATE not in expected:
-        raise broken(t("{manifest} does not list {state}", MANIFEST, STATE))
+        raise broken(t("{manifest} is of step {step}", MANIFEST_FILE, step))
+    if STATE_FILE not in expected:
+        raise broken(t("{manifest} does not list {state}", MANIFEST_FILE, STATE_FILE))
     for file, (size, _) in expected.items():
         if not (path / file).is_file():
             raise broken(t("{file} is missing", file))
@@ -393,7 +404,7 @@ def _manifest(path: Path, verify: bool) -> dict[str, Any]:
 
 def _verify_hashes(path: Path, expected: Mapping[str, str]) -> None:
     with ThreadPoolExecutor(8) as pool:
-        digests = pool.map(sha256_of, [path / file for file in expected])
+        digests = pool.map(file_sha256, [path / file for file in expected])
         for file, digest in zip(expected, digests, strict=True):
             if digest != expected[file]:
                 raise _broken_checkpoint(path, t("{file} was altered (its SHA-256 differs)", file))
@@ -410,24 +421,24 @@ def _step_directories(root: Path) -> list[tuple[int, Path]]:
 
 def _to_json(value: Mapping[str, Any]) -> bytes:
     """Encode as JSON. Raises TypeError or ValueError for what would not round-trip: integer keys, NaN, objects."""
-    _refuse_other_keys(value)
+    _require_string_keys(value)
     return json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
 
 
-def _refuse_other_keys(value: object) -> None:
+def _require_string_keys(value: object) -> None:
     if isinstance(value, Mapping):
         for key, inner in value.items():
             if not isinstance(key, str):
                 raise TypeError(f"JSON would turn the key {key!r} into a string")
-            _refuse_other_keys(inner)
+            _require_string_keys(inner)
     elif isinstance(value, list | tuple):
         for inner in value:
-            _refuse_other_keys(inner)
+            _require_string_keys(inner)
 
 
-def _encode(state: Tensor) -> str:
+def _encode_rng(state: Tensor) -> str:
     return base64.b64encode(state.numpy().tobytes()).decode()
 
 
-def _decode(text: str) -> Tensor:
+def _decode_rng(text: str) -> Tensor:
     return torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)

@@ -9,40 +9,45 @@ from typing import Any
 from rich.console import Console
 from rich.table import Table
 
-from preftune.language import Message, spoken
+from preftune.language import Message, translate_for_terminal
 
 
-class SpeakingConsole(Console):
+class TranslatingConsole(Console):
     """A console that translates what it prints. In table cells it translates only messages, since cells hold names."""
 
     def print(self, *objects: Any, **options: Any) -> None:
-        super().print(*map(_in_words, objects), **options)
+        super().print(*map(_translate_renderable, objects), **options)
 
     def status(self, status: Any, **options: Any) -> Any:
-        return super().status(_in_words(status), **options)
+        return super().status(_translate_renderable(status), **options)
 
 
-def _in_words(renderable: Any) -> Any:
+def _translate_renderable(renderable: Any) -> Any:
     if isinstance(renderable, str):
-        return spoken(renderable)
+        return translate_for_terminal(renderable)
     if isinstance(renderable, Table):
-        renderable.title, renderable.caption = _in_words(renderable.title), _in_words(renderable.caption)
+        renderable.title, renderable.caption = (
+            _translate_renderable(renderable.title),
+            _translate_renderable(renderable.caption),
+        )
         for column in renderable.columns:
-            column.header = _in_words(column.header)
-            column._cells = [spoken(cell) if isinstance(cell, Message) else cell for cell in column._cells]
+            column.header = _translate_renderable(column.header)
+            column._cells = [
+                translate_for_terminal(cell) if isinstance(cell, Message) else cell for cell in column._cells
+            ]
     return renderable
 
 
 def progress_console() -> Console:
     """Return the console for progress and notices."""
     if in_notebook():  # plain lines: a notebook shows stderr in red, and puts every rich line in a separate block
-        return SpeakingConsole(file=sys.stdout, force_jupyter=False, force_terminal=False, highlight=False)
-    return SpeakingConsole(stderr=True, highlight=False)
+        return TranslatingConsole(file=sys.stdout, force_jupyter=False, force_terminal=False, highlight=False)
+    return TranslatingConsole(stderr=True, highlight=False)
 
 
 def results_console(*, highlight: bool = True, markup: bool = True) -> Console:
     """Return the console for tables and other results. Turn `markup` off to print user-chosen names."""
-    return SpeakingConsole(highlight=highlight, markup=markup)
+    return TranslatingConsole(highlight=highlight, markup=markup)
 
 
 def in_notebook() -> bool:
@@ -51,7 +56,7 @@ def in_notebook() -> bool:
     return ipython is not None and hasattr(ipython.get_ipython(), "kernel")
 
 
-def notebook_line() -> Callable[[str], None]:
+def create_notebook_line() -> Callable[[str], None]:
     """Add a line to the cell's output, and return a function that replaces its text."""
     from IPython.display import display
 

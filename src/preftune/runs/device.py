@@ -15,10 +15,10 @@ from torch import Tensor
 from preftune.errors import UserError
 from preftune.language import t
 
-GPUS = ("cuda", "xpu", "mps")
+GPU_TYPES = ("cuda", "xpu", "mps")
 """PyTorch's device types for NVIDIA and AMD GPUs, Intel GPUs, and Apple GPUs."""
 CPU = torch.device("cpu")
-VARIABLE = "PREFTUNE_DEVICE"
+DEVICE_VARIABLE = "PREFTUNE_DEVICE"
 """The environment variable that sets what `device=auto` means."""
 PRECISION_VARIABLE = "PREFTUNE_PRECISION"
 """The environment variable that sets what `precision=auto` means, instead of the hardware."""
@@ -32,20 +32,22 @@ def find_device(wanted: str = "auto") -> torch.device:
     immature.
     """
     where = "device"
-    if wanted == "auto" and VARIABLE in os.environ:
-        wanted, where = os.environ[VARIABLE], VARIABLE
-    if wanted not in ("auto", "cpu", *GPUS):
+    if wanted == "auto" and DEVICE_VARIABLE in os.environ:
+        wanted, where = os.environ[DEVICE_VARIABLE], DEVICE_VARIABLE
+    if wanted not in ("auto", "cpu", *GPU_TYPES):
         raise UserError(
             t("there is no device {wanted!r}", wanted),
             where=where,
-            fix=t("Choose from auto, cpu, {gpus}.", ", ".join(GPUS)),
+            fix=t("Choose from auto, cpu, {gpus}.", ", ".join(GPU_TYPES)),
         )
-    devices = {kind: torch.device(kind, 0 if kind == "mps" else int(os.environ.get("LOCAL_RANK", 0))) for kind in GPUS}
-    usable = [kind for kind in GPUS if torch.get_device_module(kind).is_available()]
+    devices = {
+        kind: torch.device(kind, 0 if kind == "mps" else int(os.environ.get("LOCAL_RANK", 0))) for kind in GPU_TYPES
+    }
+    usable = [kind for kind in GPU_TYPES if torch.get_device_module(kind).is_available()]
     if "mps" in usable and int(os.environ.get("WORLD_SIZE", 1)) > 1:
         usable.remove("mps")  # torch.distributed does not support it
     if wanted == "auto":
-        return next((devices[kind] for kind in usable if kind == "cuda" or computes_right(devices[kind])), CPU)
+        return next((devices[kind] for kind in usable if kind == "cuda" or matches_cpu_results(devices[kind])), CPU)
     if wanted == "cpu":
         return CPU
     if wanted not in usable:
@@ -56,7 +58,7 @@ def find_device(wanted: str = "auto") -> torch.device:
 
 
 @functools.cache
-def computes_right(device: torch.device) -> bool:
+def matches_cpu_results(device: torch.device) -> bool:
     """Return whether a small layer, its gradients and an AdamW step match the CPU's results on this device."""
 
     def results(target: torch.device) -> list[Tensor]:
@@ -88,7 +90,7 @@ def computes_right(device: torch.device) -> bool:
 
 
 @functools.cache
-def exact_device(device: torch.device) -> torch.device:
+def float64_device(device: torch.device) -> torch.device:
     """Return `device`, or the CPU if it lacks float64 (as MPS does), which losses and cumulative probabilities need."""
     try:
         torch.ones(2, device=device).double().sum()
@@ -131,7 +133,7 @@ def detect_dtype(device: torch.device) -> torch.dtype:
     return torch.float32
 
 
-def about_products(precision: str, device: torch.device) -> list[str]:
+def precision_notices(precision: str, device: torch.device) -> list[str]:
     """Return a notice if `auto` falls back to fp32 on an older GPU, otherwise an empty list."""
     if precision != "auto" or device.type != "cuda" or compute_dtype(precision, device) != torch.float32:
         return []
@@ -141,12 +143,12 @@ def about_products(precision: str, device: torch.device) -> list[str]:
     return [t("This GPU ({name}) has no bf16, so it computes in fp32: the same results, several times slower.", name)]
 
 
-def memory(device: torch.device) -> tuple[int, int]:
+def get_memory_info(device: torch.device) -> tuple[int, int]:
     """Return the free and the total bytes of device memory for this process. On a CPU, both are the total."""
     if device.type == "mps":
         total = torch.mps.recommended_max_memory()
         return total - torch.mps.driver_allocated_memory(), total
-    if device.type in GPUS:
+    if device.type in GPU_TYPES:
         gpu = torch.get_device_module(device)
         try:
             free, total = gpu.mem_get_info(device)

@@ -12,12 +12,12 @@ from typing import BinaryIO, Literal, Self
 
 from preftune.errors import NonFiniteError, UserError
 from preftune.language import listed, t
-from preftune.runs.durable import explained, is_locked, replace_file
-from preftune.runs.manifest import RUN_FILE, RunManifest, Status, changes, read_manifest
+from preftune.runs.durable import explain_io_errors, is_locked, write_atomically
+from preftune.runs.manifest import RUN_FILE, RunManifest, RunStatus, find_resume_conflicts, read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsLog
 from preftune.runs.signals import Stopped
 
-Decision = Literal["fresh", "resume", "finished"]
+ResumeDecision = Literal["fresh", "resume", "finished"]
 ResumeMode = Literal["auto", "never", "require"]
 
 LOCK_FILE = ".lock"
@@ -49,12 +49,12 @@ class RunDirectory:
         self._written: RunManifest | None = None
 
     def __enter__(self) -> Self:
-        with explained("opening the output directory", self.path):
+        with explain_io_errors("opening the output directory", self.path):
             self.path.mkdir(parents=True, exist_ok=True)
-            self._lock = _lock(self.path / LOCK_FILE)
+            self._lock = _acquire_lock(self.path / LOCK_FILE)
             try:
                 # An existing lock file can be writable even if the directory no longer is.
-                replace_file(self.path / ".writable", b"")
+                write_atomically(self.path / ".writable", b"")
                 (self.path / ".writable").unlink()
             except BaseException:
                 self._lock.close()
@@ -67,7 +67,7 @@ class RunDirectory:
         try:
             if self._written and self._written.status == "running":
                 with suppress(UserError) if error else nullcontext():  # do not mask the original error
-                    self.write_manifest(self._written.ended(_status(error)))
+                    self.write_manifest(self._written.ended(_status_after(error)))
         finally:
             self.metrics.close()
             if self._lock:
@@ -81,8 +81,8 @@ class RunDirectory:
         """Replace `run.json` atomically."""
         path = self.path / RUN_FILE
         self._written = manifest  # set first, so that a signal during the write still updates the run's status
-        with explained("writing the run's manifest", path):
-            replace_file(path, manifest.model_dump_json(indent=2).encode() + b"\n")
+        with explain_io_errors("writing the run's manifest", path):
+            write_atomically(path, manifest.model_dump_json(indent=2).encode() + b"\n")
 
     def set_aside(self, inputs: Collection[str]) -> Path | None:
         """Move the existing run, except `inputs`, to a new sibling folder. Return it, or None if there is no run."""
@@ -90,8 +90,8 @@ class RunDirectory:
         moving = [path for path in self.path.iterdir() if path.resolve() not in staying]
         if not {path.name for path in moving} & {RUN_FILE, METRICS_FILE, CHECKPOINTS, FINAL}:
             return None
-        aside = free_name(self.path)
-        with explained("setting the old run aside", aside):
+        aside = find_backup_path(self.path)
+        with explain_io_errors("setting the old run aside", aside):
             aside.mkdir()
             for path in moving:
                 path.rename(aside / path.name)
@@ -105,7 +105,7 @@ class RunDirectory:
         may_change: Collection[str] = (),
         as_today: Callable[[RunManifest], RunManifest] = lambda run: run,
         previous: RunManifest | None = None,
-    ) -> Decision:
+    ) -> ResumeDecision:
         """Decide whether the run `current` starts fresh, resumes the run in this directory, or is already finished.
 
         `may_change` lists the dotted config keys (or whole sections) that may differ on resume. `as_today` migrates the
@@ -124,7 +124,7 @@ class RunDirectory:
             return "fresh"
         move_away = t(
             "Choose another output, or begin anew with restart=true, which keeps the old run in {path}",
-            free_name(self.path),
+            find_backup_path(self.path),
         )
         if mode == "never":
             raise self._refusal("resume=never, but this directory holds a run", move_away)
@@ -134,7 +134,7 @@ class RunDirectory:
                 "it holds {files} but no {file}, so it is not known what was trained here", ", ".join(here), RUN_FILE
             )
             raise self._refusal(what, move_away)
-        if changed := listed(changes(as_today(previous), current, may_change), "; "):
+        if changed := listed(find_resume_conflicts(as_today(previous), current, may_change), "; "):
             what = t("this folder has a run with other settings: {changes}", changed)
             raise self._refusal(what, t("Undo these changes to continue it. {move_away}", move_away))
         return "finished" if previous.status == "finished" else "resume"
@@ -143,7 +143,7 @@ class RunDirectory:
         return UserError(what, where=str(self.path), fix=fix)
 
 
-def _status(error: BaseException | None) -> Status:
+def _status_after(error: BaseException | None) -> RunStatus:
     if isinstance(error, Stopped | KeyboardInterrupt):
         return "interrupted"
     if error is None:
@@ -153,10 +153,10 @@ def _status(error: BaseException | None) -> Status:
     return "failed"
 
 
-_held: weakref.WeakSet[BinaryIO] = weakref.WeakSet()
+_open_locks: weakref.WeakSet[BinaryIO] = weakref.WeakSet()
 
 
-def _lock(path: Path) -> BinaryIO:
+def _acquire_lock(path: Path) -> BinaryIO:
     file = open(path, "a+b", buffering=0)  # noqa: SIM115  (the lock lives as long as the file is open)
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -170,25 +170,25 @@ def _lock(path: Path) -> BinaryIO:
         raise
     file.truncate(0)
     file.write(f"process {os.getpid()} on {socket.gethostname()}\n".encode())
-    _held.add(file)
+    _open_locks.add(file)
     return file
 
 
-def is_held(path: Path) -> bool:
+def is_run_locked(path: Path) -> bool:
     """Return whether a process holds the lock of this run directory."""
     return is_locked(path / LOCK_FILE)
 
 
-def _close_in_child() -> None:
+def _close_locks_in_child() -> None:
     """Close inherited lock files, so that a forked worker that outlives its parent does not keep the lock."""
-    for file in list(_held):
+    for file in list(_open_locks):
         file.close()
 
 
-os.register_at_fork(after_in_child=_close_in_child)
+os.register_at_fork(after_in_child=_close_locks_in_child)
 
 
-def free_name(path: Path) -> Path:
+def find_backup_path(path: Path) -> Path:
     """Return the first unused sibling path of the form `NAME.old-N`."""
     number = 1
     while (candidate := path.with_name(f"{path.name}.old-{number}")).exists():

@@ -26,11 +26,11 @@ from preftune.runs.signals import Stopped
 
 S = TypeVar("S")
 T = TypeVar("T")
-PATIENCE = timedelta(hours=4)
+COLLECTIVE_TIMEOUT = timedelta(hours=4)
 """How long a process waits for the others, for example while rank 0 saves. A dead process ends the wait at once."""
 BACKENDS = {"cuda": "nccl", "xpu": "xccl"}
 """The communication backend for each GPU type."""
-SMALL = 2**20
+GRADIENT_BUCKET_THRESHOLD = 2**20
 """Gradients with fewer elements are all-reduced in one bucket: a LoRA adapter has hundreds of them."""
 
 
@@ -40,25 +40,25 @@ def require_one_process(what: str) -> None:
         raise UserError(t("{what} runs in one process", what), fix="Start it without torchrun.")
 
 
-def _local_store(rank: int, size: int) -> dist.TCPStore:
+def _create_loopback_store(rank: int, size: int) -> dist.TCPStore:
     """Create a rendezvous store that listens only on loopback. PyTorch's default listens on all interfaces."""
     address, port = "127.0.0.1", int(os.environ["MASTER_PORT"])
     listening = socket.create_server((address, port)).detach() if rank == 0 else None
-    return dist.TCPStore(address, port, size, rank == 0, PATIENCE, master_listen_fd=listening)
+    return dist.TCPStore(address, port, size, rank == 0, COLLECTIVE_TIMEOUT, master_listen_fd=listening)
 
 
-def require_groups(sequence_parallel: int, processes: int, fix: str) -> None:
+def require_sequence_parallel_divides(sequence_parallel: int, processes: int, fix: str) -> None:
     """Raise UserError if the number of processes is not a multiple of `sequence_parallel`."""
     if processes % sequence_parallel:
         what = t("{n} processes are to share each text, and there are {all} in all", sequence_parallel, processes)
         raise UserError(what, where="sequence_parallel", fix=fix)
 
 
-def _sequence_group(size: int) -> SequenceGroup | None:
+def _create_sequence_group(size: int) -> SequenceGroup | None:
     """Split the processes into sequence-parallel groups of `size` consecutive ranks, and return this one's group."""
     if size == 1:
         return None
-    group, _ = dist.new_subgroups(size, timeout=PATIENCE)
+    group, _ = dist.new_subgroups(size, timeout=COLLECTIVE_TIMEOUT)
     return SequenceGroup(size, dist.get_rank(group), group)
 
 
@@ -69,7 +69,7 @@ class Processes:
     device: torch.device
     rank: int = 0
     size: int = 1
-    peers: Peers | None = None
+    peers: PeerWatchdog | None = None
     sequence: SequenceGroup | None = None
     """The sequence-parallel group that shares each row of tokens with this process, if any."""
 
@@ -87,22 +87,26 @@ class Processes:
         fix = t(
             "Start it with `torchrun --nproc-per-node {n} -m preftune train ...`, or a multiple.", sequence_parallel
         )
-        require_groups(sequence_parallel, size, fix)
+        require_sequence_parallel_divides(sequence_parallel, size, fix)
         if size == 1:
             return Processes(resolved)
         if dist.is_initialized():  # by an enclosing run
-            return Processes(resolved, dist.get_rank(), size, sequence=_sequence_group(sequence_parallel))
+            return Processes(resolved, dist.get_rank(), size, sequence=_create_sequence_group(sequence_parallel))
         backend = BACKENDS.get(resolved.type, "gloo")
         environment = os.environ
         if environment["MASTER_ADDR"] == "127.0.0.1" and "TORCHELASTIC_USE_AGENT_STORE" not in environment:
             rank = int(environment["RANK"])
             dist.init_process_group(
-                backend, timeout=PATIENCE, store=_local_store(rank, size), rank=rank, world_size=size
+                backend,
+                timeout=COLLECTIVE_TIMEOUT,
+                store=_create_loopback_store(rank, size),
+                rank=rank,
+                world_size=size,
             )
         else:
-            dist.init_process_group(backend, timeout=PATIENCE)
-        world = Processes(resolved, dist.get_rank(), size, sequence=_sequence_group(sequence_parallel))
-        return replace(world, peers=Peers(world.rank, size, world.share))
+            dist.init_process_group(backend, timeout=COLLECTIVE_TIMEOUT)
+        world = Processes(resolved, dist.get_rank(), size, sequence=_create_sequence_group(sequence_parallel))
+        return replace(world, peers=PeerWatchdog(world.rank, size, world.share))
 
     @property
     def first(self) -> bool:
@@ -135,7 +139,7 @@ class Processes:
         for parameter in parameters:
             if parameter.grad is None:
                 parameter.grad = torch.zeros_like(parameter)
-            if parameter.numel() < SMALL:
+            if parameter.numel() < GRADIENT_BUCKET_THRESHOLD:
                 small.append(parameter)
             else:
                 pending.append(dist.all_reduce(parameter.grad, async_op=True))
@@ -177,7 +181,7 @@ class Processes:
         dist.broadcast_object_list(box, src=0)
         return box[0]
 
-    def share_result(self, make: Callable[[], T]) -> T:
+    def broadcast_result(self, make: Callable[[], T]) -> T:
         """Call `make` in the main process only and broadcast its result. Its UserError is raised in all processes."""
         if self.size == 1:
             return make()
@@ -192,7 +196,7 @@ class Processes:
             raise result
         return result
 
-    def own_file(self, path: Path) -> Path:
+    def per_rank_path(self, path: Path) -> Path:
         """Return `path`, or a per-rank file next to it if there are several processes."""
         if self.size == 1:
             return path
@@ -241,12 +245,12 @@ class Processes:
 
 GOODBYE, FAILED = b".", b"!"
 """What a process sends before it exits: it finished, or it has printed an error."""
-GRACE = 5.0
+FAILURE_GRACE_SECONDS = 5.0
 """Seconds in which the other processes may end with the same error."""
-AGAIN = t("Run the same command again to continue from the last checkpoint.")
+RESUME_HINT = t("Run the same command again to continue from the last checkpoint.")
 
 
-class Peers:
+class PeerWatchdog:
     """Watches the other processes of a run, with one thread each. `share` broadcasts a value from rank 0."""
 
     def __init__(self, rank: int, size: int, share: Callable[[Any], Any]) -> None:
@@ -263,7 +267,7 @@ class Peers:
             while len(self._connections) < size - 1:
                 connection, _ = server.accept()
                 connection.settimeout(None)
-                handshake = _read(connection, 20)
+                handshake = _receive(connection, 20)
                 if handshake[:16] == token:
                     self._connections[int.from_bytes(handshake[16:])] = connection
             server.close()
@@ -294,21 +298,21 @@ class Peers:
                 continue
 
     def _watch(self, other: int, connection: socket.socket) -> None:
-        message = _read(connection, 1)
+        message = _receive(connection, 1)
         if message == GOODBYE or self._left:
             return
         if message == FAILED:
-            time.sleep(GRACE)
+            time.sleep(FAILURE_GRACE_SECONDS)
             self._end(t("Process {number} of {all} ended with an error, so this one ends too.", other + 1, self.size))
         elif message:  # rank 0 sent its reason for exiting
-            self._end((message + _read(connection, 1000)).decode(errors="replace"))
+            self._end((message + _receive(connection, 1000)).decode(errors="replace"))
         else:
             self._end(
                 t(
                     "Process {number} of {all} was killed or crashed, so the run ends. {again}",
                     other + 1,
                     self.size,
-                    AGAIN,
+                    RESUME_HINT,
                 )
             )
 
@@ -328,7 +332,7 @@ def _listen(address: str) -> socket.socket:
         return socket.create_server(("", 0))
 
 
-def _read(connection: socket.socket, size: int) -> bytes:
+def _receive(connection: socket.socket, size: int) -> bytes:
     """Receive `size` bytes, or fewer if the connection closes."""
     data = b""
     try:

@@ -16,7 +16,7 @@ from safetensors import SafetensorError
 from preftune.errors import UserError
 from preftune.language import t
 
-_FIXES = {
+_FIXES_BY_ERRNO = {
     errno.ENOSPC: "Free some space on this disk, then run the same command again.",
     errno.EDQUOT: "Free some of your quota on this disk, then run the same command again.",
     errno.EFBIG: "Raise the file size limit (ulimit -f), then run the same command again.",
@@ -29,18 +29,18 @@ _FIXES = {
 
 
 @contextmanager
-def explained(doing: str, path: Path) -> Iterator[None]:
+def explain_io_errors(doing: str, path: Path) -> Iterator[None]:
     """Turn an OSError or a SafetensorError in the block into a UserError with the action, the path and the reason."""
     try:
         yield
     except (OSError, SafetensorError) as raised:
-        error = _system_error(raised) if isinstance(raised, SafetensorError) else raised
+        error = _as_os_error(raised) if isinstance(raised, SafetensorError) else raised
         reason = error.strerror or str(error)
-        fix = _FIXES.get(error.errno or 0, "Check the disk, then run the same command again.")
+        fix = _FIXES_BY_ERRNO.get(error.errno or 0, "Check the disk, then run the same command again.")
         raise UserError(t("{doing} failed: {reason}", t(doing), reason), where=str(path), fix=fix) from raised
 
 
-def _system_error(error: SafetensorError) -> OSError:
+def _as_os_error(error: SafetensorError) -> OSError:
     """Recover the OS error, which safetensors reports only in its message."""
     code = re.search(r"os error (\d+)", str(error))
     if not code:
@@ -48,7 +48,7 @@ def _system_error(error: SafetensorError) -> OSError:
     return OSError(int(code[1]), os.strerror(int(code[1])))
 
 
-def sha256_of(file: Path) -> str:
+def file_sha256(file: Path) -> str:
     """Return the SHA-256 hex digest of a file."""
     with file.open("rb") as content:
         return hashlib.file_digest(content, "sha256").hexdigest()
@@ -75,7 +75,7 @@ def sync_file(path: Path) -> None:
         os.close(descriptor)
 
 
-def let_others_read(path: Path) -> None:
+def apply_default_permissions(path: Path) -> None:
     """Give a file the permissions of a newly created one: safetensors writes files that only their owner can read."""
     probe = path.with_name(f".tmp-mode-{path.name}")
     try:
@@ -95,7 +95,7 @@ def sync_directory(path: Path) -> None:
             raise
 
 
-def replace_file(path: Path, content: bytes) -> None:
+def write_atomically(path: Path, content: bytes) -> None:
     """Write `path` so that after any crash it holds either all of its old content or all of the new.
 
     For one writer at a time. Raises OSError, with the old content unchanged.
@@ -116,26 +116,26 @@ def replace_file(path: Path, content: bytes) -> None:
         raise
 
 
-VARIABLE = "PREFTUNE_FAILPOINT"
+FAILPOINT_VARIABLE = "PREFTUNE_FAILPOINT"
 """Fault injection: where a test kills the process or makes its disk fail, as `name:action[:nth]`.
 
 `action` is a signal sent to the process itself (`kill`, `term`, `int`) or `raise-` and an errno name (`raise-enospc`,
 `raise-eio`); `nth` counts from 1. Without the variable a failpoint only reads the environment.
 """
 
-_passed: Counter[str] = Counter()
+_failpoint_hits: Counter[str] = Counter()
 
 
 def failpoint(name: str) -> None:
     """Inject the configured failure if the environment names this failpoint."""
-    wanted = os.environ.get(VARIABLE)
+    wanted = os.environ.get(FAILPOINT_VARIABLE)
     if not wanted:
         return
     target, action, nth = [*wanted.split(":"), "1"][:3]
     if target != name:
         return
-    _passed[wanted] += 1
-    if _passed[wanted] != int(nth):
+    _failpoint_hits[wanted] += 1
+    if _failpoint_hits[wanted] != int(nth):
         return
     if action.startswith("raise-"):
         number = getattr(errno, action.removeprefix("raise-").upper())

@@ -22,13 +22,13 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.redaction import without_secrets
 
-KEY_OF_VLLM = "VLLM_API_KEY"
+VLLM_KEY_VARIABLE = "VLLM_API_KEY"
 """The environment variable with the API key of an already running vLLM server."""
-FIRST_PAUSE = 0.5
+INITIAL_BACKOFF = 0.5
 """Seconds before the first retry. The delay doubles with each further failure."""
-LONGEST_PAUSE = 60.0
+MAX_BACKOFF = 60.0
 """The longest delay in seconds between retries, unless the server sends Retry-After."""
-CONNECT = 30.0
+CONNECT_TIMEOUT = 30.0
 """Seconds allowed for connecting."""
 
 
@@ -41,23 +41,23 @@ def _hide_secrets(record: logging.LogRecord) -> bool:
 logging.getLogger(httpx2.__name__).addFilter(_hide_secrets)
 
 
-class Unreached(Exception):
+class RequestFailed(Exception):
     """The request got no valid response. A retry may succeed."""
 
 
-class Away(Unreached):
+class ConnectionFailed(RequestFailed):
     """No connection to the server could be made."""
 
 
-class Slow(Unreached):
+class RequestTimedOut(RequestFailed):
     """The server did not respond in time."""
 
 
-class TooLong(Exception):
+class ResponseTooLarge(Exception):
     """The response exceeds the size limit."""
 
 
-class Answer(NamedTuple):
+class HttpResponse(NamedTuple):
     """A server's response."""
 
     status: int
@@ -66,7 +66,7 @@ class Answer(NamedTuple):
 
 
 @cache
-def _loop() -> asyncio.AbstractEventLoop:
+def _background_loop() -> asyncio.AbstractEventLoop:
     """Return the event loop that runs all requests, in a background thread.
 
     A notebook's thread already has a loop, and only asyncio gives a whole request a single deadline.
@@ -76,7 +76,7 @@ def _loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-class Caller:
+class HttpClient:
     """A thread-safe client for the server at `address`: a URL, or a Unix socket as a path or unix:PATH.
 
     A `public` server is reached through the proxies in HTTPS_PROXY, HTTP_PROXY, ALL_PROXY and NO_PROXY, unless it is on
@@ -115,34 +115,36 @@ class Caller:
         timeout: float,
         leaving: threading.Event | None = None,
         headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    ) -> HttpResponse:
         """Send a GET, or a POST of `body`, with a deadline of `timeout` seconds for the whole exchange.
 
         Raises `RequestFailed` for any connection failure, and soon after `leaving` is set.
         """
-        request = asyncio.run_coroutine_threadsafe(self._exchange(path, body, timeout, headers or {}), _loop())
+        request = asyncio.run_coroutine_threadsafe(
+            self._exchange(path, body, timeout, headers or {}), _background_loop()
+        )
         try:
             while not wait([request], None if leaving is None else 0.2).done:
                 if leaving is not None and leaving.is_set():
-                    raise Unreached("nobody waits for it any more")
+                    raise RequestFailed("nobody waits for it any more")
             return request.result()
         except TimeoutError:
-            raise Slow(t("no complete answer within {seconds:g} s", timeout)) from None
+            raise RequestTimedOut(t("no complete answer within {seconds:g} s", timeout)) from None
         except httpx2.HTTPError as error:
             if isinstance(error, (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError)):
-                raise Away(_reason(error)) from None
-            raise Unreached(_reason(error)) from None
+                raise ConnectionFailed(_describe_root_cause(error)) from None
+            raise RequestFailed(_describe_root_cause(error)) from None
         finally:
             request.cancel()
 
     async def _exchange(
         self, path: str, body: Mapping[str, Any] | None, timeout: float, headers: Mapping[str, str]
-    ) -> Answer:
-        key = os.environ.get(KEY_OF_VLLM)
+    ) -> HttpResponse:
+        key = os.environ.get(VLLM_KEY_VARIABLE)
         if key and not self._public:
             headers = {"authorization": f"Bearer {key}"}
         data = bytearray()
-        connect = httpx2.Timeout(None, connect=min(CONNECT, timeout))
+        connect = httpx2.Timeout(None, connect=min(CONNECT_TIMEOUT, timeout))
         method = "GET" if body is None else "POST"
         async with (
             asyncio.timeout(timeout),
@@ -151,8 +153,8 @@ class Caller:
             async for chunk in response.aiter_bytes():
                 data += chunk
                 if len(data) > self._longest:
-                    raise TooLong
-            return Answer(response.status_code, bytes(data), response.headers)
+                    raise ResponseTooLarge
+            return HttpResponse(response.status_code, bytes(data), response.headers)
 
     def ask(
         self,
@@ -164,22 +166,22 @@ class Caller:
     ) -> tuple[int, Any]:
         """Call `send`, and return the status code and the body as JSON or text."""
         response = self.send(path, body, timeout=timeout, leaving=leaving)
-        return response.status, parsed(response.data)
+        return response.status, parse_json_or_text(response.data)
 
-    def healthy(self, leaving: threading.Event | None = None) -> bool:
+    def is_healthy(self, leaving: threading.Event | None = None) -> bool:
         """Return whether the server responds and its engine is alive."""
         try:
             return self.ask("/health", timeout=10, leaving=leaving)[0] == 200
-        except Unreached:
+        except RequestFailed:
             return False
 
 
-def pause(headers: Mapping[str, str], failures: int) -> float:
+def retry_delay(headers: Mapping[str, str], failures: int) -> float:
     """Return the seconds to wait after `failures` failures: Retry-After if given, otherwise exponential backoff."""
-    return asked_wait(headers) or min(FIRST_PAUSE * 2**failures, LONGEST_PAUSE)
+    return parse_retry_after(headers) or min(INITIAL_BACKOFF * 2**failures, MAX_BACKOFF)
 
 
-def asked_wait(headers: Mapping[str, str]) -> float | None:
+def parse_retry_after(headers: Mapping[str, str]) -> float | None:
     """Return the seconds a server asks to wait: `retry-after-ms`, or `Retry-After` as a number or a date."""
     for name, unit in (("retry-after-ms", 0.001), ("retry-after", 1.0)):
         try:
@@ -194,14 +196,14 @@ def asked_wait(headers: Mapping[str, str]) -> float | None:
         return None
 
 
-def _reason(error: BaseException) -> str:
+def _describe_root_cause(error: BaseException) -> str:
     """Describe the root cause, because the library's message may be empty."""
     while cause := error.__cause__ or error.__context__:
         error = cause
     return f"{type(error).__name__}: {error}"
 
 
-def parsed(data: bytes) -> Any:
+def parse_json_or_text(data: bytes) -> Any:
     """Parse `data` as JSON, or return it as text if that fails."""
     try:
         return json.loads(data)
@@ -209,7 +211,7 @@ def parsed(data: bytes) -> Any:
         return data.decode(errors="replace")
 
 
-def message(answer: Any) -> str:
+def extract_error_message(answer: Any) -> str:
     """Extract the message from a server's error response, as one line of at most 200 characters."""
     error = answer
     for key in ("error", "message"):

@@ -10,11 +10,11 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from pathlib import Path
 
-from preftune.config.model_name import hub_name
+from preftune.config.model_name import resolve_hub_id
 from preftune.errors import UserError
 from preftune.language import t
 
-_FILES = (
+_METADATA_FILES = (
     *(
         "config.json",
         "adapter_config.json",
@@ -34,25 +34,25 @@ _FILES = (
     *("preprocessor_config.json", "processor_config.json"),
 )
 """The config, tokenizer and processor files that a model may have besides its weights."""
-_WEIGHTS = ("model.safetensors", "adapter_model.safetensors", "pytorch_model.bin")
+_WEIGHT_FILES = ("model.safetensors", "adapter_model.safetensors", "pytorch_model.bin")
 """The names of single-file weights. Sharded weights have an index file instead."""
-_PATIENCE = 5.0
+_REACHABILITY_TIMEOUT = 5.0
 """Seconds within which the Hub must respond to count as reachable."""
 _commits: dict[str, str] = {}
 
 
-def go_on_with(name: str, commit: str) -> None:
+def pin_commit(name: str, commit: str) -> None:
     """Pin a model to this commit, so that a resumed run uses its original weights even if the Hub has newer ones."""
     _commits[name] = commit
 
 
-def commit_of(model: str) -> str | None:
+def get_pinned_commit(model: str) -> str | None:
     """Return the commit of a Hub model whose files were opened, or None for any other model."""
-    return _commits.get(hub_name(model))
+    return _commits.get(resolve_hub_id(model))
 
 
 @cache
-def model_folder(name: str, *, weights: bool) -> Path:
+def download_model(name: str, *, weights: bool) -> Path:
     """Return the local folder of `owner/name` or `owner/name@revision`, downloading files that are not cached.
 
     The weights are downloaded only with `weights`, showing size and progress. Raises UserError if the files are
@@ -60,22 +60,20 @@ def model_folder(name: str, *, weights: bool) -> Path:
     """
     require_model(name)
     repository, _, revision = name.partition("@")
-    with _explained(name):
-        files = _Files(repository, revision or None, _commits.get(name))
-        with _silent():
-            metadata_files = [path for path in map(files.get, _FILES) if path]
+    with _explain_hub_errors(name):
+        files = _RepositoryFiles(repository, revision or None, _commits.get(name))
+        with _without_progress_bars():
+            metadata_files = [path for path in map(files.get, _METADATA_FILES) if path]
         if not metadata_files:
             raise UserError("the Hub has no files of a language model there", where=name, fix="Check the name.")
         folder = metadata_files[0].parent
         _commits[name] = folder.name
-        if weights and not any(map(files.get, _WEIGHTS)):
+        if weights and not any(map(files.get, _WEIGHT_FILES)):
             # The safetensors index comes first, if there is one.
             index = next((file for file in metadata_files if file.name.endswith(".index.json")), None)
             parts = _shard_names(index) if index else []
             if not parts or not all(map(files.get, parts)):
-                raise UserError(
-                    "the model's weights are not on this machine", where=name, fix=_without_network(repository)
-                )
+                raise UserError("the model's weights are not on this machine", where=name, fix=_offline_fix(repository))
     return folder
 
 
@@ -84,16 +82,16 @@ def _shard_names(index: Path) -> list[str]:
     return sorted(set(json.loads(index.read_text())["weight_map"].values()))
 
 
-def is_here(name: str) -> bool:
+def is_cached(name: str) -> bool:
     """Return whether a model's safetensors files are in the local cache."""
     from huggingface_hub import try_to_load_from_cache
 
-    index = try_to_load_from_cache(hub_name(name), "model.safetensors.index.json")
-    files = _shard_names(Path(index)) if isinstance(index, str) else _WEIGHTS[:1]
-    return all(isinstance(try_to_load_from_cache(hub_name(name), file), str) for file in files)
+    index = try_to_load_from_cache(resolve_hub_id(name), "model.safetensors.index.json")
+    files = _shard_names(Path(index)) if isinstance(index, str) else _WEIGHT_FILES[:1]
+    return all(isinstance(try_to_load_from_cache(resolve_hub_id(name), file), str) for file in files)
 
 
-class _Files:
+class _RepositoryFiles:
     """The files of a model on the Hub, at `pinned_commit` if one is given."""
 
     def __init__(self, repository: str, revision: str | None, pinned_commit: str | None) -> None:
@@ -142,7 +140,7 @@ class _Files:
 
 
 @contextmanager
-def _silent() -> Iterator[None]:
+def _without_progress_bars() -> Iterator[None]:
     """Hide the Hub's progress bars, for small files."""
     from huggingface_hub.utils import are_progress_bars_disabled, disable_progress_bars, enable_progress_bars
 
@@ -157,7 +155,7 @@ def _silent() -> Iterator[None]:
 
 
 @contextmanager
-def _explained(name: str) -> Iterator[None]:
+def _explain_hub_errors(name: str) -> Iterator[None]:
     """Convert any error of the Hub's libraries to a UserError."""
     from huggingface_hub.errors import HfHubHTTPError
 
@@ -166,7 +164,9 @@ def _explained(name: str) -> Iterator[None]:
     except UserError:
         raise
     except Exception as error:
-        statuses = (cause.response.status_code for cause in _causes(error) if isinstance(cause, HfHubHTTPError))
+        statuses = (
+            cause.response.status_code for cause in _exception_chain(error) if isinstance(cause, HfHubHTTPError)
+        )
         status = next(statuses, None)
         lines = str(error).strip().splitlines()
         text = lines[0][:300] if lines else type(error).__name__
@@ -175,7 +175,9 @@ def _explained(name: str) -> Iterator[None]:
             403: t("the Hub shows no such model to you"),
             404: t("the Hub has no such model or revision"),
         }.get(status or 0, t("the model could not be downloaded: {reason}", text))
-        raise UserError(what, where=name, fix=way_on(error, name.partition("@")[0]) or "Check the name.") from error
+        raise UserError(
+            what, where=name, fix=suggest_hub_fix(error, name.partition("@")[0]) or "Check the name."
+        ) from error
 
 
 def is_offline() -> bool:
@@ -193,7 +195,7 @@ def is_reachable() -> bool:
     from huggingface_hub import constants, get_session
 
     try:
-        get_session().head(constants.ENDPOINT, timeout=_PATIENCE)
+        get_session().head(constants.ENDPOINT, timeout=_REACHABILITY_TIMEOUT)
     except httpx2.TransportError:
         constants.HF_HUB_OFFLINE = True
         if "datasets" in sys.modules:
@@ -212,10 +214,10 @@ def require_model(name: str) -> None:
     for file in ("config.json", "adapter_config.json", "model_index.json"):
         if isinstance(try_to_load_from_cache(repository, file, revision=revision or None), str):
             return
-    raise UserError("this model is not on this machine", where=name, fix=_without_network(repository))
+    raise UserError("this model is not on this machine", where=name, fix=_offline_fix(repository))
 
 
-def _without_network(page: str) -> str:
+def _offline_fix(page: str) -> str:
     from huggingface_hub.constants import ENDPOINT
 
     if is_offline():
@@ -225,7 +227,7 @@ def _without_network(page: str) -> str:
     return t(fix, ENDPOINT) + t(" On ModelScope the name may be modelscope:{name}.", name)
 
 
-def _causes(error: BaseException) -> list[BaseException]:
+def _exception_chain(error: BaseException) -> list[BaseException]:
     """Return the error and its causes, with the root cause last."""
     causes = [error]
     while cause := causes[-1].__cause__ or causes[-1].__context__:
@@ -233,7 +235,7 @@ def _causes(error: BaseException) -> list[BaseException]:
     return causes
 
 
-def way_on(error: BaseException, page: str) -> str:
+def suggest_hub_fix(error: BaseException, page: str) -> str:
     """Suggest how to reach `page` (owner/name or datasets/owner/name). Empty unless access or the network failed."""
     import httpx2
     from huggingface_hub import get_token
@@ -245,7 +247,7 @@ def way_on(error: BaseException, page: str) -> str:
         RepositoryNotFoundError,
     )
 
-    causes = _causes(error)
+    causes = _exception_chain(error)
 
     def has(*kinds: type[BaseException]) -> bool:
         return any(isinstance(cause, kinds) for cause in causes)
@@ -267,5 +269,5 @@ def way_on(error: BaseException, page: str) -> str:
     if is_offline() or has(
         OfflineModeIsEnabled, httpx2.TransportError, LocalEntryNotFoundError, ConnectionError, TimeoutError
     ):
-        return _without_network(page)
+        return _offline_fix(page)
     return ""

@@ -17,16 +17,23 @@ from rich.console import Console
 from preftune.config.run import RunConfig
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.begun import COLUMNS, MAY_CHANGE, ResumeState, as_today, changed_to_go_on, given
+from preftune.runs.begun import (
+    COLUMN_SETTINGS,
+    MUTABLE_ON_RESUME,
+    ResumeState,
+    find_extending_settings,
+    list_explicit_settings,
+    migrate_manifest,
+)
 from preftune.runs.callbacks import Callbacks, Moment
 from preftune.runs.checkpoint import saved_steps
 from preftune.runs.directory import CHECKPOINTS, FINAL, RunDirectory
 from preftune.runs.distributed import Processes
 from preftune.runs.durable import failpoint
-from preftune.runs.hub import commit_of
+from preftune.runs.hub import get_pinned_commit
 from preftune.runs.manifest import RUN_FILE, RunManifest, RunSession, SplitRule
-from preftune.runs.metrics import Kind
-from preftune.runs.signals import NOTHING, NOTICE, GracefulStop, Stopped
+from preftune.runs.metrics import RowKind
+from preftune.runs.signals import NOTHING_SAVED, STOPPING_NOTICE, GracefulStop, Stopped
 from preftune.runs.tracking.trackers import Trackers
 
 
@@ -45,9 +52,9 @@ class Job:
     def __enter__(self) -> Self:
         with ExitStack() as stack:
             is_rank_zero = os.environ.get("RANK", "0") == "0"
-            self.stop = stack.enter_context(GracefulStop(NOTICE if is_rank_zero else ""))
+            self.stop = stack.enter_context(GracefulStop(STOPPING_NOTICE if is_rank_zero else ""))
             self.stop.patient = False
-            if is_run(self.output):
+            if is_run_directory(self.output):
                 steps = saved_steps(self.output / CHECKPOINTS)
                 at_step = t(", at step {step}", steps[-1]) if steps else ""
                 self.stop.kept = t("Stopped while loading. The run in {output} is as it was{at}", self.output, at_step)
@@ -62,7 +69,7 @@ class Job:
             self.callbacks = Callbacks(self.config.callbacks)
             self.directory = stack.enter_context(RunDirectory(self.output)) if self.world.first else None
             # Only under the lock can no other process change the manifest, so all ranks use what rank 0 reads now.
-            self.resume_state = self.world.share_result(lambda: ResumeState.read(self.config))
+            self.resume_state = self.world.broadcast_result(lambda: ResumeState.read(self.config))
             self._stack = stack.pop_all()
         return self
 
@@ -110,23 +117,23 @@ class Job:
                 method,
                 config,
                 session=session,
-                given=given(self.config),
+                given=list_explicit_settings(self.config),
                 data=hashes,
                 judgements=judgements or {},
                 read_as=read_as or {},
                 model_hash=model_hash,
-                model_commit=commit_of(self.config.model),
+                model_commit=get_pinned_commit(self.config.model),
                 parents=parents,
                 split=split,
             )
-            migrate = partial(as_today, type(self.config))
+            migrate = partial(migrate_manifest, type(self.config))
             previous = self.resume_state.manifest
             extending: set[str] = set()
             if can_grow and previous:
-                extending = changed_to_go_on(self.config, migrate(previous).config)
-            may_change = MAY_CHANGE | extending
+                extending = find_extending_settings(self.config, migrate(previous).config)
+            may_change = MUTABLE_ON_RESUME | extending
             if previous and (previous.read_as or counts_tokens):  # the records themselves are compared
-                may_change |= COLUMNS
+                may_change |= COLUMN_SETTINGS
             decision = self.directory.decide_resume(
                 current, self.config.resume, may_change=may_change, as_today=migrate, previous=previous
             )
@@ -146,13 +153,13 @@ class Job:
         """Move an existing run out of the output directory, keeping the input files that `hashes` names."""
         inputs = [name for names in hashes for name in names.split(", ")]
         if aside := directory.set_aside(inputs):
-            self.stop.kept = NOTHING
+            self.stop.kept = NOTHING_SAVED
             self.console.print(t("The old run is now in {folder}. This one begins anew.", aside), soft_wrap=True)
 
     def _find_parent_runs(self) -> list[str]:
         """Return the directories of the runs that produced the starting model and the reference model."""
         folders = [Path(name).parent for name in (self.config.model, self.config.reference) if name]
-        return [str(folder) for folder in folders if is_run(folder)]
+        return [str(folder) for folder in folders if is_run_directory(folder)]
 
     def _announce_extension(self, changed: Collection[str]) -> None:
         """Print how the `changed` settings extend the run. Raises UserError if it cannot be extended."""
@@ -183,19 +190,19 @@ class Job:
 
         Any process may stop the run.
         """
-        if not self.callbacks.wants(name):
+        if not self.callbacks.has_hook(name):
             return {}
         added = self.world.gather((self.callbacks.tell(name, moment), self.callbacks.stopped))
         self.callbacks.stopped = next((reason for _, reason in added if reason), "")
         return added[0][0]
 
-    def log(self, step: int, kind: Kind, row: Mapping[str, Any]) -> None:
+    def log(self, step: int, kind: RowKind, row: Mapping[str, Any]) -> None:
         """Append a row to `metrics.jsonl` and forward it to the experiment trackers."""
         if self.directory is not None:
             self.directory.metrics.append(step, kind, row)
             self.trackers.update()
 
 
-def is_run(path: Path) -> bool:
+def is_run_directory(path: Path) -> bool:
     """Return whether the folder is a run's output directory."""
     return (path / RUN_FILE).is_file()

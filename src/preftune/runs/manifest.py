@@ -16,13 +16,13 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.durable import explained
+from preftune.runs.durable import explain_io_errors
 from preftune.runs.redaction import redact, without_secrets
 from preftune.version import version
 
 RUN_FILE = "run.json"
 
-Status = Literal["running", "finished", "interrupted", "stopped", "failed"]
+RunStatus = Literal["running", "finished", "interrupted", "stopped", "failed"]
 
 SplitRule = Literal["first_turn", "prompt"] | int
 """What decides which records are held out: the normalised first user turn; the exact prompt, in release c55b97f5; or
@@ -38,7 +38,7 @@ class RunSession(_Frozen):
 
     started: str
     ended: str | None = None
-    status: Status = "running"
+    status: RunStatus = "running"
     command: tuple[str, ...] = ()
     versions: dict[str, str]
     platform: str
@@ -52,7 +52,7 @@ class RunSession(_Frozen):
         return cls(
             started=_now(),
             command=tuple(redact(command)),
-            versions={"python": platform.python_version(), **versions()},
+            versions={"python": platform.python_version(), **package_versions()},
             platform=platform.platform(),
             host=socket.gethostname(),
             pid=os.getpid(),
@@ -88,7 +88,7 @@ class RunManifest(_Frozen):
     model_hash: str | None = None
     model_commit: str | None = None
     parents: tuple[str, ...] = ()
-    status: Status = "running"
+    status: RunStatus = "running"
     final_step: int | None = None
     sessions: tuple[RunSession, ...]
 
@@ -122,11 +122,11 @@ class RunManifest(_Frozen):
         fixed_at_start = {"given": self.given, "rules": self.rules, "split": self.split}
         return current.model_copy(update={"sessions": (*self.sessions, *current.sessions), **fixed_at_start})
 
-    def until_final(self, rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    def rows_until_final(self, rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
         """Return the metrics rows up to the final model's step. Later ones describe weights that were not kept."""
         return [row for row in rows if self.final_step is None or row["step"] <= self.final_step]
 
-    def ended(self, status: Status) -> "RunManifest":
+    def ended(self, status: RunStatus) -> "RunManifest":
         """Return a copy with the last session ended now."""
         last = self.sessions[-1].model_copy(update={"status": status, "ended": _now()})
         return self.model_copy(update={"status": status, "sessions": (*self.sessions[:-1], last)})
@@ -135,7 +135,7 @@ class RunManifest(_Frozen):
 def read_manifest(path: Path) -> RunManifest | None:
     """Read the `run.json` of the run directory `path`, or None if there is none. Raises UserError if it is invalid."""
     file = path / RUN_FILE
-    with explained("reading the run's manifest", file):
+    with explain_io_errors("reading the run's manifest", file):
         if not file.exists():
             return None
         content = file.read_bytes()
@@ -154,7 +154,7 @@ def config_hash(config: Mapping[str, Any]) -> str:
     return hashlib.sha256(json.dumps(config, sort_keys=True, default=str).encode()).hexdigest()
 
 
-def changes(previous: RunManifest, current: RunManifest, may_change: Collection[str]) -> Iterator[str]:
+def find_resume_conflicts(previous: RunManifest, current: RunManifest, may_change: Collection[str]) -> Iterator[str]:
     """Yield each change that prevents resuming, such as `config lr: 0.1 -> 0.2`.
 
     Secrets may change, and so may the dotted keys and sections in `may_change`.
@@ -162,16 +162,16 @@ def changes(previous: RunManifest, current: RunManifest, may_change: Collection[
     if previous.method != current.method:
         yield f"method: {previous.method} -> {current.method}"
     before, now = (
-        {key: value for key, value in flat(manifest.config) if not is_in(key, may_change)}
+        {key: value for key, value in flatten_redacted(manifest.config) if not is_key_covered(key, may_change)}
         for manifest in (previous, current)
     )
     for key in sorted(before.keys() | now.keys()):
         if before.get(key, _ABSENT) != now.get(key, _ABSENT):
-            yield f"config {key}: {_shown(before.get(key, _ABSENT))} -> {_shown(now.get(key, _ABSENT))}"
-    for file in sorted(_comparable(previous.data, current.data)):
+            yield f"config {key}: {_format_value(before.get(key, _ABSENT))} -> {_format_value(now.get(key, _ABSENT))}"
+    for file in sorted(_comparable_inputs(previous.data, current.data)):
         old, new = previous.data.get(file), current.data.get(file)
         if old != new and not (old and new and new.startswith(f"{old}+")):  # until 1c2835c3 without imported files
-            yield f"data {file}: {_short(old)} -> {_short(new)}"
+            yield f"data {file}: {_format_digest(old)} -> {_format_digest(new)}"
     for file in previous.read_as.keys() & current.read_as.keys():
         if previous.read_as[file]["records"] != current.read_as[file]["records"]:
             yield t(
@@ -180,13 +180,13 @@ def changes(previous: RunManifest, current: RunManifest, may_change: Collection[
                 current.read_as[file]["reading"]["format"],
             )
     if previous.model_hash != current.model_hash:
-        yield f"model weights: {_short(previous.model_hash)} -> {_short(current.model_hash)}"
+        yield f"model weights: {_format_digest(previous.model_hash)} -> {_format_digest(current.model_hash)}"
 
 
 _ABSENT = object()
 
 
-def _comparable(previous: Mapping[str, str], current: Mapping[str, str]) -> set[str]:
+def _comparable_inputs(previous: Mapping[str, str], current: Mapping[str, str]) -> set[str]:
     """Return the names of the inputs whose hashes can be compared.
 
     Releases until 81b9547 had one hash for all judges, which included the machine's precision and every setting of that
@@ -198,11 +198,11 @@ def _comparable(previous: Mapping[str, str], current: Mapping[str, str]) -> set[
     return names
 
 
-def flat(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
+def flatten_redacted(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:
     """Yield every setting with its dotted key, stripped of secrets so that changing them does not change the result."""
     for key, inner in without_secrets(value).items():
         if isinstance(inner, Mapping) and inner:
-            yield from flat(inner, f"{prefix}{key}.")
+            yield from flatten_redacted(inner, f"{prefix}{key}.")
         elif isinstance(inner, str) and inner == "***":
             yield f"{prefix}{key}", None
         elif isinstance(inner, str):
@@ -211,18 +211,18 @@ def flat(value: Mapping[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]
             yield f"{prefix}{key}", inner
 
 
-def is_in(key: str, names: Collection[str]) -> bool:
+def is_key_covered(key: str, names: Collection[str]) -> bool:
     """Return whether a dotted key, or a section that contains it, is in `names`."""
     return any(key == name or key.startswith(f"{name}.") for name in names)
 
 
-def _shown(value: object) -> str:
+def _format_value(value: object) -> str:
     if value is _ABSENT:
         return "(absent)"
     return json.dumps(value, ensure_ascii=False)
 
 
-def _short(digest: str | None) -> str:
+def _format_digest(digest: str | None) -> str:
     if not digest:
         return "(absent)"
     return f"sha256 {'+'.join(part[:12] for part in digest.split('+'))}"
@@ -232,12 +232,12 @@ def _now() -> str:
     return datetime.now(UTC).isoformat(timespec="seconds")
 
 
-def versions(*others: str) -> dict[str, str]:
+def package_versions(*others: str) -> dict[str, str]:
     """Return the versions of the packages that results depend on."""
-    return {"preftune": version(), **{name: _version(name) for name in ("torch", "transformers", *others)}}
+    return {"preftune": version(), **{name: _installed_version(name) for name in ("torch", "transformers", *others)}}
 
 
-def _version(package: str) -> str:
+def _installed_version(package: str) -> str:
     try:
         return metadata.version(package)
     except metadata.PackageNotFoundError:

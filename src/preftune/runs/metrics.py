@@ -12,11 +12,11 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 from preftune.errors import UserError
-from preftune.runs.durable import explained, failpoint, replace_file
+from preftune.runs.durable import explain_io_errors, failpoint, write_atomically
 
 METRICS_FILE = "metrics.jsonl"
 
-Kind = Literal["train", "eval"]
+RowKind = Literal["train", "eval"]
 
 
 class MetricsLog:
@@ -30,7 +30,7 @@ class MetricsLog:
         self.path = path
         self._file: BinaryIO | None = None
 
-    def append(self, step: int, kind: Kind, values: Mapping[str, Any]) -> None:
+    def append(self, step: int, kind: RowKind, values: Mapping[str, Any]) -> None:
         """Add one row. It is not lost if this process dies.
 
         A NaN or infinity is written as null, and the row's `nonfinite` maps its key to "nan", "inf" or "-inf".
@@ -44,7 +44,7 @@ class MetricsLog:
         if nonfinite:
             row |= {**dict.fromkeys(nonfinite), "nonfinite": nonfinite}
         line = json.dumps(row, ensure_ascii=False, allow_nan=False).encode() + b"\n"
-        with explained("writing the metrics", self.path):
+        with explain_io_errors("writing the metrics", self.path):
             file = self._open()
             start = file.seek(0, os.SEEK_END)
             try:
@@ -55,7 +55,7 @@ class MetricsLog:
 
     def sync(self) -> None:
         """Force all rows to the disk, so that they survive a power cut."""
-        with explained("writing the metrics", self.path):
+        with explain_io_errors("writing the metrics", self.path):
             os.fsync(self._open().fileno())
 
     def truncate(self, step: int, *, evaluated: bool = True) -> None:
@@ -66,11 +66,11 @@ class MetricsLog:
         self.close()
         if not self.path.exists():
             return
-        with explained("writing the metrics", self.path):
+        with explain_io_errors("writing the metrics", self.path):
             last_step = {"train": step, "eval": step if evaluated else step - 1}
-            rows = _rows(self.path.read_bytes(), self.path)
+            rows = _parse_rows(self.path.read_bytes(), self.path)
             kept = [line for line, row in rows if row["step"] <= last_step[row["kind"]]]
-            replace_file(self.path, b"".join(kept))
+            write_atomically(self.path, b"".join(kept))
 
     def close(self) -> None:
         """Close the file; a later append opens it again."""
@@ -91,8 +91,8 @@ def read_metrics(path: Path) -> list[dict[str, Any]]:
 
     Raises UserError naming the line for any other line that is not a row.
     """
-    with explained("reading the metrics", path):
-        return [row for _, row in _rows(path.read_bytes(), path)]
+    with explain_io_errors("reading the metrics", path):
+        return [row for _, row in _parse_rows(path.read_bytes(), path)]
 
 
 class MetricsReader:
@@ -111,7 +111,7 @@ class MetricsReader:
 
     def rows(self) -> list[dict[str, Any]]:
         """Return all rows, like `read_metrics`."""
-        with self._lock, explained("reading the metrics", self.path), self.path.open("rb") as file:
+        with self._lock, explain_io_errors("reading the metrics", self.path), self.path.open("rb") as file:
             inode = os.fstat(file.fileno()).st_ino
             file.seek(self._offset - len(self._last_line))
             if inode != self._inode or file.read(len(self._last_line)) != self._last_line:
@@ -119,14 +119,14 @@ class MetricsReader:
                 self._reset()
                 self._inode = inode
                 file.seek(0)
-            for line, row in _rows(file.read(), self.path, len(self._rows)):
+            for line, row in _parse_rows(file.read(), self.path, len(self._rows)):
                 self._rows.append(row)
                 self._offset += len(line)
                 self._last_line = line
             return [*self._rows]
 
 
-def last_row(path: Path) -> dict[str, Any] | None:
+def read_last_row(path: Path) -> dict[str, Any] | None:
     """Return the last complete row, reading only the end of the file, or None if there is none."""
     if not path.exists():
         return None
@@ -143,7 +143,7 @@ def last_row(path: Path) -> dict[str, Any] | None:
     return None
 
 
-def _rows(content: bytes, path: Path, lines_before: int = 0) -> Iterator[tuple[bytes, dict[str, Any]]]:
+def _parse_rows(content: bytes, path: Path, lines_before: int = 0) -> Iterator[tuple[bytes, dict[str, Any]]]:
     """Yield each complete line with its parsed row. `lines_before` offsets the line numbers in errors."""
     *lines, _torn = content.split(b"\n")
     for number, line in enumerate(lines, start=lines_before + 1):

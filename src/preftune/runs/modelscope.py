@@ -18,50 +18,54 @@ from preftune.errors import UserError
 from preftune.home import cache_home
 from preftune.language import t
 from preftune.runs.console import progress_console
-from preftune.runs.durable import sha256_of
+from preftune.runs.durable import file_sha256
 from preftune.runs.hub import is_offline
 from preftune.runs.progress import meter
 
-PREFIX = "modelscope:"
+MODELSCOPE_PREFIX = "modelscope:"
 """The prefix of model and dataset names on ModelScope."""
-Kind = Literal["models", "datasets"]
+RepositoryKind = Literal["models", "datasets"]
 _DOMAIN = "www.modelscope.cn"
 _REVISION = "master"
-_PAGE = 100
-_TRIES = 4
-_COMPLETE = ".complete"
+_PAGE_SIZE = 100
+_MAX_ATTEMPTS = 4
+_COMPLETE_MARKER = ".complete"
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
+class _RemoteFile:
     path: str
     size: int
     sha256: str
 
 
-def snapshot(text: str, kind: Kind, wanted: Callable[[Sequence[str]], Sequence[str]]) -> Path:
+def download_snapshot(text: str, kind: RepositoryKind, wanted: Callable[[Sequence[str]], Sequence[str]]) -> Path:
     """Return the local folder of `modelscope:owner/name`, downloading the files that `wanted` selects if needed.
 
     Raises UserError if the model or dataset does not exist or cannot be reached.
     """
-    name = text.removeprefix(PREFIX)
+    name = text.removeprefix(MODELSCOPE_PREFIX)
     if not re.fullmatch(r"[\w.-]+/[\w.-]+", name) or ".." in name:
-        raise UserError("this is no name on ModelScope", where=text, fix=t("Write {prefix}owner/name.", PREFIX))
+        raise UserError(
+            "this is no name on ModelScope", where=text, fix=t("Write {prefix}owner/name.", MODELSCOPE_PREFIX)
+        )
     folder = cache_home() / "modelscope" / kind / name
-    if (folder / _COMPLETE).is_file():
+    if (folder / _COMPLETE_MARKER).is_file():
         return folder
     if is_offline():
         raise UserError("it is not on this machine yet", where=text, fix="Unset HF_HUB_OFFLINE to use the network.")
     folder.mkdir(parents=True, exist_ok=True)
-    with _alone(folder), _explained(text):
-        if not (folder / _COMPLETE).is_file():
+    with _download_lock(folder), _explain_modelscope_errors(text):
+        if not (folder / _COMPLETE_MARKER).is_file():
             _download(name, kind, folder, wanted, text)
     return folder
 
 
-def _download(name: str, kind: Kind, folder: Path, select: Callable[[Sequence[str]], Sequence[str]], text: str) -> None:
-    with _client() as client:
-        files = {file.path: file for file in _files(client, name, kind)}
+def _download(
+    name: str, kind: RepositoryKind, folder: Path, select: Callable[[Sequence[str]], Sequence[str]], text: str
+) -> None:
+    with _create_client() as client:
+        files = {file.path: file for file in _list_files(client, name, kind)}
         chosen = [files[path] for path in select(list(files))]
         if not chosen:
             raise UserError(
@@ -73,13 +77,13 @@ def _download(name: str, kind: Kind, folder: Path, select: Callable[[Sequence[st
         total = sum(file.size for file in chosen)
         with meter(progress_console(), t("{name}, MB", name), max(1, total // 10**6)) as progress:
             for file in chosen:
-                for count in _fetch(client, name, kind, file, folder / file.path):
+                for count in _download_file(client, name, kind, file, folder / file.path):
                     progress.at((done + count) // 10**6)
                 done += file.size
-    (folder / _COMPLETE).write_text(json.dumps({file.path: file.sha256 for file in chosen}, indent=1))
+    (folder / _COMPLETE_MARKER).write_text(json.dumps({file.path: file.sha256 for file in chosen}, indent=1))
 
 
-def _client() -> Any:
+def _create_client() -> Any:
     """Create a client for ModelScope, or the server in MODELSCOPE_ENDPOINT (formerly MODELSCOPE_DOMAIN).
 
     The user's token is sent to that server only.
@@ -96,22 +100,22 @@ def _client() -> Any:
     )
 
 
-def _files(client: Any, name: str, kind: Kind) -> list[_File]:
+def _list_files(client: Any, name: str, kind: RepositoryKind) -> list[_RemoteFile]:
     """List all files of a repository. Raises UserError for a path that escapes its folder."""
     if kind == "models":
-        entries = _asked(client, f"/api/v1/models/{name}/repo/files", Revision=_REVISION, Recursive="True")["Files"]
+        entries = _get_json(client, f"/api/v1/models/{name}/repo/files", Revision=_REVISION, Recursive="True")["Files"]
     else:
-        dataset_id = _asked(client, f"/api/v1/datasets/{name}")["Id"]
+        dataset_id = _get_json(client, f"/api/v1/datasets/{name}")["Id"]
         entries = []
         page = 1
-        while len(entries) == (page - 1) * _PAGE:
+        while len(entries) == (page - 1) * _PAGE_SIZE:
             path = f"/api/v1/datasets/{dataset_id}/repo/tree"
-            entries += _asked(
-                client, path, Revision=_REVISION, Root="/", Recursive="True", PageNumber=page, PageSize=_PAGE
+            entries += _get_json(
+                client, path, Revision=_REVISION, Root="/", Recursive="True", PageNumber=page, PageSize=_PAGE_SIZE
             )["Files"]
             page += 1
     files = [
-        _File(entry["Path"], int(entry.get("Size") or 0), entry.get("Sha256") or "")
+        _RemoteFile(entry["Path"], int(entry.get("Size") or 0), entry.get("Sha256") or "")
         for entry in entries
         if entry["Type"] != "tree"
     ]
@@ -119,12 +123,13 @@ def _files(client: Any, name: str, kind: Kind) -> list[_File]:
         parts = PurePosixPath(file.path)
         if parts.is_absolute() or ".." in parts.parts or "\\" in file.path:
             raise UserError(
-                t("the server names a file outside of the folder: {path!r}", file.path), where=f"{PREFIX}{name}"
+                t("the server names a file outside of the folder: {path!r}", file.path),
+                where=f"{MODELSCOPE_PREFIX}{name}",
             )
     return files
 
 
-def _asked(client: Any, path: str, **parameters: Any) -> dict[str, Any]:
+def _get_json(client: Any, path: str, **parameters: Any) -> dict[str, Any]:
     response = client.get(path, params=parameters)
     response.raise_for_status()
     data = response.json().get("Data")
@@ -133,7 +138,7 @@ def _asked(client: Any, path: str, **parameters: Any) -> dict[str, Any]:
     return data
 
 
-def _fetch(client: Any, name: str, kind: Kind, file: _File, target: Path) -> Iterator[int]:
+def _download_file(client: Any, name: str, kind: RepositoryKind, file: _RemoteFile, target: Path) -> Iterator[int]:
     """Download a file, resuming a partial download, and yield the number of bytes received so far."""
     import httpx2
 
@@ -142,7 +147,7 @@ def _fetch(client: Any, name: str, kind: Kind, file: _File, target: Path) -> Ite
     target.parent.mkdir(parents=True, exist_ok=True)
     part = target.with_name(f"{target.name}.part")
     parameters = {"Revision": _REVISION, "FilePath": file.path}
-    for attempt in range(1, _TRIES + 1):
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
         downloaded = part.stat().st_size if part.exists() else 0
         headers = {"Accept-Encoding": "identity"}
         if downloaded:
@@ -158,19 +163,21 @@ def _fetch(client: Any, name: str, kind: Kind, file: _File, target: Path) -> Ite
                         yield downloaded
             break
         except httpx2.TransportError:
-            if attempt == _TRIES:
+            if attempt == _MAX_ATTEMPTS:
                 raise
             time.sleep(attempt)
-    if file.sha256 and sha256_of(part) != file.sha256:
+    if file.sha256 and file_sha256(part) != file.sha256:
         part.unlink()
         raise UserError(
-            t("{path} arrived damaged", file.path), where=f"{PREFIX}{name}", fix="Run the same command again."
+            t("{path} arrived damaged", file.path),
+            where=f"{MODELSCOPE_PREFIX}{name}",
+            fix="Run the same command again.",
         )
     part.replace(target)
 
 
 @contextmanager
-def _alone(folder: Path) -> Iterator[None]:
+def _download_lock(folder: Path) -> Iterator[None]:
     """Lock the folder, so that one process downloads while the run's other processes wait."""
     with (folder / ".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -178,7 +185,7 @@ def _alone(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _explained(text: str) -> Iterator[None]:
+def _explain_modelscope_errors(text: str) -> Iterator[None]:
     """Convert network and server errors to a UserError."""
     import httpx2
 

@@ -11,16 +11,16 @@ from pathlib import Path
 from preftune.runs.directory import FINAL
 
 # Pipeline tags of the Hugging Face Hub.
-TEXT = "text-generation"
-SCORES = "text-classification"
-IMAGES = "text-to-image"
-TEXT_OF_IMAGES = "image-text-to-text"
+TEXT_GENERATION = "text-generation"
+TEXT_CLASSIFICATION = "text-classification"
+TEXT_TO_IMAGE = "text-to-image"
+IMAGE_TEXT_TO_TEXT = "image-text-to-text"
 
-HUB = "Hugging Face Hub"
+HUB_PROGRAM_NAME = "Hugging Face Hub"
 
 
 @dataclass(frozen=True)
-class Way:
+class UsageExample:
     """How to use the model in one program: its name, its install command (unless it is Preftune), and what to run."""
 
     name: str
@@ -30,7 +30,7 @@ class Way:
     """The Markdown code-block language of `commands`; empty for shell commands."""
 
 
-def name_of(model: str | Path, letters: str = "A-Za-z0-9_") -> str:
+def portable_model_name(model: str | Path, letters: str = "A-Za-z0-9_") -> str:
     """Return a model's name for other programs: that of its run, folder or file, in shell-safe characters."""
     path = Path(model).expanduser()
     if path.exists():
@@ -40,7 +40,7 @@ def name_of(model: str | Path, letters: str = "A-Za-z0-9_") -> str:
     return re.sub(rf"[^{letters}.-]+", "-", name).strip("-.") or "model"
 
 
-def score_formula(model: Path) -> str:
+def read_score_formula(model: Path) -> str:
     """Return the Python expression for a reward model's score from its `logits`, or "" if one line is not enough."""
     config = model / "config.json"
     scoring = {}
@@ -58,21 +58,25 @@ def score_formula(model: Path) -> str:
     return f"({formula}).sigmoid()" if scoring.get("probability") else formula
 
 
-def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") -> tuple[Way, ...]:
+def build_usage_examples(
+    model: str, name: str, kind: str = TEXT_GENERATION, formula: str = "logits[0]"
+) -> tuple[UsageExample, ...]:
     """Build the usage examples for `model`, a folder or a Hub name.
 
     `name` is its name in other programs, `kind` its pipeline tag, and `formula` a reward model's `read_score_formula`.
     """
     shell_name = shlex.quote(model)
     python_name = json.dumps(model, ensure_ascii=False)
-    hub = Way(HUB, "hf auth login", f"preftune push {shell_name} YOUR-NAME/{name}")
-    if kind == SCORES:
-        preftune = Way("Preftune", "", f"preftune score answers.jsonl --judge {shell_name} --output scored.jsonl")
+    hub = UsageExample(HUB_PROGRAM_NAME, "hf auth login", f"preftune push {shell_name} YOUR-NAME/{name}")
+    if kind == TEXT_CLASSIFICATION:
+        preftune = UsageExample(
+            "Preftune", "", f"preftune score answers.jsonl --judge {shell_name} --output scored.jsonl"
+        )
         if not formula:
             return preftune, hub
         return (
             preftune,
-            Way(
+            UsageExample(
                 "Transformers",
                 "pip install transformers torch",
                 "from transformers import AutoModelForSequenceClassification, AutoTokenizer\n\n"
@@ -87,16 +91,16 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
             ),
             hub,
         )
-    if kind == IMAGES:
+    if kind == TEXT_TO_IMAGE:
         return (hub,)
-    served = Way(
+    served = UsageExample(
         "vLLM",
         "pip install vllm",
         f"vllm serve {shell_name} --served-model-name {name}\n"
         "curl http://127.0.0.1:8000/v1/chat/completions -H 'Content-Type: application/json' \\\n"
         f"""  -d '{{"model": "{name}", "messages": [{{"role": "user", "content": "Hello!"}}]}}'""",
     )
-    if kind == TEXT_OF_IMAGES:
+    if kind == IMAGE_TEXT_TO_TEXT:
         snippet = (
             "from transformers import pipeline\n\n"
             f'chat = pipeline("image-text-to-text", model={python_name})\n'
@@ -104,11 +108,16 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
             'answer = chat(text=[{"role": "user", "content": question}], max_new_tokens=256)\n'
             'print(answer[0]["generated_text"][-1]["content"])'
         )
-        preftune = Way("Preftune", "", f"preftune chat {shell_name} --image photo.jpg")
-        return preftune, Way("Transformers", "pip install transformers torch pillow", snippet, "python"), served, hub
+        preftune = UsageExample("Preftune", "", f"preftune chat {shell_name} --image photo.jpg")
+        return (
+            preftune,
+            UsageExample("Transformers", "pip install transformers torch pillow", snippet, "python"),
+            served,
+            hub,
+        )
     return (
-        Way("Preftune", "", f"preftune chat {shell_name}"),
-        Way(
+        UsageExample("Preftune", "", f"preftune chat {shell_name}"),
+        UsageExample(
             "Transformers",
             "pip install transformers torch",
             "from transformers import pipeline\n\n"
@@ -117,14 +126,14 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
             'print(answer[0]["generated_text"][-1]["content"])',
             "python",
         ),
-        Way(
+        UsageExample(
             "Ollama",
             "",
             f"preftune export {shell_name} --output {name}-gguf\n"
             f"ollama create {name} -f {name}-gguf/Modelfile\n"
             f"ollama run {name}",
         ),
-        Way(
+        UsageExample(
             "LM Studio",
             "",
             f"preftune export {shell_name} --quantize q8_0 --output {name}-gguf\nlms import --copy {name}-gguf/*.gguf",
@@ -134,7 +143,7 @@ def ways(model: str, name: str, kind: str = TEXT, formula: str = "logits[0]") ->
     )
 
 
-def as_markdown(found: tuple[Way, ...], heading: str = "###") -> str:
+def usage_examples_to_markdown(found: tuple[UsageExample, ...], heading: str = "###") -> str:
     """Render usage examples as Markdown sections."""
     sections = []
     for example in found:

@@ -27,16 +27,16 @@ from rich.progress import (
     TimeRemainingColumn,
 )
 
-from preftune.language import from_json, listed, spoken, t, to_json
-from preftune.runs.console import in_notebook, notebook_line
+from preftune.language import listed, message_from_json, message_to_json, t, translate_for_terminal
+from preftune.runs.console import create_notebook_line, in_notebook
 
-PLAIN_EVERY = 10.0
+PLAIN_LINE_INTERVAL = 10.0
 """Seconds between two plain lines."""
-NOTEBOOK_EVERY = 0.5
+NOTEBOOK_UPDATE_INTERVAL = 0.5
 """Seconds between two changes of the line in a notebook."""
 
 
-class Meter:
+class ProgressMeter:
     """Shows how much of `total` is done."""
 
     def __init__(self, console: Console, title: str, total: int, progress: Progress | None, done: int = 0) -> None:
@@ -44,43 +44,43 @@ class Meter:
         self._title = t(title)
         self._total = total
         self._progress = progress
-        self._task = progress.add_task(spoken(title), total=total, note="") if progress else None
+        self._task = progress.add_task(translate_for_terminal(title), total=total, note="") if progress else None
         self._start = self._last = time.monotonic()
         self.before = done
         """The number of items that were already done at the start."""
-        self._line = notebook_line() if in_notebook() and not console.quiet else None
+        self._line = create_notebook_line() if in_notebook() and not console.quiet else None
 
     def at(self, done: int, note: str = "") -> None:
         """Report that `done` items are complete, with an optional note."""
         if self._progress is not None and self._task is not None:
-            self._progress.update(self._task, completed=done, note=spoken(note))
+            self._progress.update(self._task, completed=done, note=translate_for_terminal(note))
             return
         now = time.monotonic()
-        interval = NOTEBOOK_EVERY if self._line else PLAIN_EVERY
+        interval = NOTEBOOK_UPDATE_INTERVAL if self._line else PLAIN_LINE_INTERVAL
         if now - self._last < interval and done != self._total:
             return
         self._last = now
         seconds_per_item = (now - self._start) / max(1, done - self.before)
         seconds_left = seconds_per_item * (self._total - done)
         if done < self._total:
-            tell(what=self._title, done=done, total=self._total, left=int(seconds_left))
-            timing = t("{time} left", clock(seconds_left))
+            emit_event(what=self._title, done=done, total=self._total, left=int(seconds_left))
+            timing = t("{time} left", format_clock(seconds_left))
         else:
-            tell(what=self._title, done=done, total=self._total, left=None)
-            timing = t("took {time}", clock(now - self._start))
+            emit_event(what=self._title, done=done, total=self._total, left=None)
+            timing = t("took {time}", format_clock(now - self._start))
         details = listed(filter(None, (timing, note)))
         text = t("{title}: {done}/{all}, {figures}", self._title, done, self._total, details)
         if self._line:
-            self._line(spoken(text))
+            self._line(translate_for_terminal(text))
         else:
             self._console.print(text, soft_wrap=True, markup=False)
 
 
 @contextmanager
-def meter(console: Console, title: str, total: int, done: int = 0) -> Iterator[Meter]:
+def meter(console: Console, title: str, total: int, done: int = 0) -> Iterator[ProgressMeter]:
     """Open a progress meter for `total` items, of which `done` are already complete."""
     if not console.is_terminal:
-        yield Meter(console, title, total, None, done)
+        yield ProgressMeter(console, title, total, None, done)
         return
     columns = (
         TextColumn("[bold]{task.description}"),
@@ -88,12 +88,12 @@ def meter(console: Console, title: str, total: int, done: int = 0) -> Iterator[M
         MofNCompleteColumn(),
         TaskProgressColumn(),
         TimeElapsedColumn(),
-        TextColumn(spoken("left")),
+        TextColumn(translate_for_terminal("left")),
         TimeRemainingColumn(),
         TextColumn("{task.fields[note]}"),
     )
     with Progress(*columns, console=console) as progress:
-        bar = Meter(console, title, total, progress)
+        bar = ProgressMeter(console, title, total, progress)
         if done:
             bar.at(done)
         yield bar
@@ -112,27 +112,27 @@ def peak_memory() -> int:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * scale
 
 
-def clock(seconds: float) -> str:
+def format_clock(seconds: float) -> str:
     """Format seconds as hours, minutes and seconds: 1:02:03."""
     minutes, rest = divmod(int(seconds + 0.5), 60)
     hours, minutes = divmod(minutes, 60)
     return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
 
 
-TOLD = "PREFTUNE_TOLD"
+EVENTS_FILE_VARIABLE = "PREFTUNE_TOLD"
 """The environment variable that names the file of progress events."""
-Text = Annotated[str, PlainValidator(from_json), PlainSerializer(to_json)]
+TranslatableText = Annotated[str, PlainValidator(message_from_json), PlainSerializer(message_to_json)]
 """A translatable message in a JSON file. Earlier releases stored only its English text."""
 
 
-def tell(**facts: Any) -> None:
+def emit_event(**facts: Any) -> None:
     """Append an event to the events file, if the environment names one."""
-    if file := os.environ.get(TOLD):
+    if file := os.environ.get(EVENTS_FILE_VARIABLE):
         with open(file, "a", encoding="utf-8") as lines:
             lines.write(json.dumps(facts) + "\n")
 
 
-def told(file: Path, name: str) -> list[dict[str, Any]]:
+def read_events(file: Path, name: str) -> list[dict[str, Any]]:
     """Return the events in `file` that have the field `name`."""
     lines = file.read_text(encoding="utf-8").splitlines() if file.exists() else []
     return [event for event in map(json.loads, lines) if name in event]

@@ -29,7 +29,7 @@ class SequenceGroup:
         """Return how many of `length` tokens or heads each process gets."""
         return [length * (rank + 1) // self.size - length * rank // self.size for rank in range(self.size)]
 
-    def dividing(self, length: int) -> SequenceGroup | None:
+    def if_splittable(self, length: int) -> SequenceGroup | None:
         """Return this group if every process gets some of `length` items, otherwise None (all compute everything)."""
         return self if length >= self.size else None
 
@@ -39,15 +39,15 @@ class SequenceGroup:
 
     def whole(self, own: Tensor, length: int) -> Tensor:
         """All-gather the slices `own` into all `length` values, differentiably."""
-        joined: Tensor = _Whole.apply(own, self, length)
+        joined: Tensor = _AllGather.apply(own, self, length)
         return joined
 
     def exchange(self, x: Tensor, cut: int, join: int, length: int) -> Tensor:
         """All-to-all: scatter dimension `cut`, and gather along dimension `join` to a total of `length`."""
-        received: Tensor = _Exchange.apply(x, self, cut, join, length)
+        received: Tensor = _AllToAll.apply(x, self, cut, join, length)
         return received
 
-    def add_up(self, values: Tensor) -> Tensor:
+    def all_reduce(self, values: Tensor) -> Tensor:
         """All-reduce (sum) in place."""
         if self.group is not None:
             dist.all_reduce(values, group=self.group)
@@ -63,32 +63,32 @@ class SequenceGroup:
         return [values.view(shape) for values, shape in zip(received.split(sizes), shapes, strict=True)]
 
 
-class _Whole(torch.autograd.Function):
+class _AllGather(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, own: Tensor, group: SequenceGroup, length: int) -> Tensor:
         ctx.group = group
         joined = own.new_zeros(length, *own.shape[1:])
         group.own(joined).copy_(own)
-        return group.add_up(joined)
+        return group.all_reduce(joined)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        return ctx.group.own(ctx.group.add_up(grad.clone(memory_format=torch.contiguous_format))), None, None
+        return ctx.group.own(ctx.group.all_reduce(grad.clone(memory_format=torch.contiguous_format))), None, None
 
 
-class _Exchange(torch.autograd.Function):
+class _AllToAll(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, x: Tensor, group: SequenceGroup, cut: int, join: int, length: int) -> Tensor:
         ctx.group = group
         ctx.back = (join, cut, x.shape[cut])
-        return _exchanged(group, x, cut, join, length)
+        return _all_to_all(group, x, cut, join, length)
 
     @staticmethod
     def backward(ctx: Any, grad: Tensor) -> tuple[Tensor | None, ...]:
-        return _exchanged(ctx.group, grad, *ctx.back), None, None, None, None
+        return _all_to_all(ctx.group, grad, *ctx.back), None, None, None, None
 
 
-def _exchanged(group: SequenceGroup, x: Tensor, scatter_dim: int, gather_dim: int, length: int) -> Tensor:
+def _all_to_all(group: SequenceGroup, x: Tensor, scatter_dim: int, gather_dim: int, length: int) -> Tensor:
     shape = list(x.shape)
     shape[scatter_dim] = group.sizes(x.shape[scatter_dim])[group.rank]
     shapes = [[*shape[:gather_dim], size, *shape[gather_dim + 1 :]] for size in group.sizes(length)]

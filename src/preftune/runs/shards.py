@@ -15,9 +15,9 @@ from torch.distributed.checkpoint.hf_storage import HuggingFaceStorageReader, Hu
 from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 from torch.distributed.tensor import DTensor, distribute_tensor
 
-PREFIX = "shard-"
+SHARD_PREFIX = "shard-"
 """The prefix of the shard files' names."""
-Like = Callable[[str, str], Tensor | None]
+ShardingLookup = Callable[[str, str], Tensor | None]
 """Maps a saved tensor's group and name to a tensor with the sharding to load it into, or None to load it whole."""
 
 
@@ -32,7 +32,7 @@ def write_shards(directory: Path, tensors: Mapping[str, Mapping[str, Tensor]]) -
         raise next((failure for failure, _ in error.failures.values() if isinstance(failure, OSError)), error) from None
 
 
-def read_shards(directory: Path, like: Like) -> dict[str, dict[str, Tensor]]:
+def read_shards(directory: Path, like: ShardingLookup) -> dict[str, dict[str, Tensor]]:
     """Read the tensors of every group, regardless of how many processes wrote them."""
     reader = HuggingFaceStorageReader(str(directory))
     saved = cast(dict[str, TensorStorageMetadata], reader.read_metadata().state_dict_metadata)
@@ -54,18 +54,18 @@ def read_shards(directory: Path, like: Like) -> dict[str, dict[str, Tensor]]:
     return groups
 
 
-def part_of(whole: Tensor, wanted: Tensor | None) -> Tensor:
+def shard_like(whole: Tensor, wanted: Tensor | None) -> Tensor:
     """Return this process's shard of `whole` if `wanted` is a DTensor of the same shape, otherwise `whole`."""
     if not isinstance(wanted, DTensor) or wanted.shape != whole.shape:
         return whole
     return distribute_tensor(whole.to(wanted.device), wanted.device_mesh, wanted.placements, src_data_rank=None)
 
 
-def local(tensor: Tensor) -> Tensor:
+def to_local_tensor(tensor: Tensor) -> Tensor:
     """Return this process's shard of a DTensor, or any other tensor unchanged."""
     return tensor.to_local() if isinstance(tensor, DTensor) else tensor
 
 
-def full(tensor: Tensor) -> Tensor:
+def to_full_tensor(tensor: Tensor) -> Tensor:
     """Return the all-gathered value of a DTensor (all processes must call this), or any other tensor unchanged."""
     return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor

@@ -12,15 +12,15 @@ from typing import Any, Self
 
 from preftune.language import t
 
-SIGNALS = (signal.SIGINT, signal.SIGTERM)
-NOTICE = (
+STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+STOPPING_NOTICE = (
     "\nStopping after this step, then saving. Send the signal (Ctrl-C) once more to quit at once, without saving.\n"
 )
-NOTHING = t("Stopped before anything was done")
+NOTHING_SAVED = t("Stopped before anything was done")
 
 
 @contextmanager
-def interrupts_wait() -> Iterator[None]:
+def block_sigint() -> Iterator[None]:
     """Block SIGINT, so that a child process started in this block receives it only after calling `unblock_sigint`.
 
     A SIGINT during Python's startup would end the child with a traceback.
@@ -32,7 +32,7 @@ def interrupts_wait() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-def let_interrupts_in() -> None:
+def unblock_sigint() -> None:
     """Receive SIGINT from now on, including one that is pending."""
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
@@ -43,7 +43,7 @@ class Stopped(BaseException):
     The command exits with `exit_code`: 130, 143, or 0 if only another process of the run received the signal.
     """
 
-    def __init__(self, number: int | None, kept: str = NOTHING) -> None:
+    def __init__(self, number: int | None, kept: str = NOTHING_SAVED) -> None:
         super().__init__(t("{kept}. Run the same command again to continue.", t(kept)))
         self.exit_code = 128 + number if number else 0
 
@@ -65,10 +65,10 @@ class GracefulStop:
     handlers, it does nothing.
     """
 
-    def __init__(self, notice: str = NOTICE) -> None:
+    def __init__(self, notice: str = STOPPING_NOTICE) -> None:
         self.requested: int | None = None
         self.patient = True
-        self.kept = NOTHING
+        self.kept = NOTHING_SAVED
         self._notice = notice.encode()
         self._previous: dict[signal.Signals, Any] = {}
 
@@ -81,7 +81,7 @@ class GracefulStop:
         return Stopped(self.requested, kept)
 
     def __enter__(self) -> Self:
-        global _open
+        global _active_stop
         if threading.current_thread() is not threading.main_thread():
             return self
         self._read, self._write = socket.socketpair()
@@ -89,9 +89,9 @@ class GracefulStop:
         self._previous_wakeup = signal.set_wakeup_fd(self._write.fileno(), warn_on_full_buffer=False)
         self._watcher = threading.Thread(target=self._exit_on_second_signal, name="second-signal", daemon=True)
         self._watcher.start()
-        self._previous = {number: signal.signal(number, self._handle) for number in SIGNALS}
-        self._outer = _open
-        _open = self
+        self._previous = {number: signal.signal(number, self._handle) for number in STOP_SIGNALS}
+        self._outer = _active_stop
+        _active_stop = self
         return self
 
     def __exit__(
@@ -105,12 +105,12 @@ class GracefulStop:
         self._read.close()
 
     def _restore(self) -> None:
-        global _open
+        global _active_stop
         for number, handler in self._previous.items():
             signal.signal(number, handler)
         signal.set_wakeup_fd(self._previous_wakeup)
         self._previous = {}
-        _open = self._outer
+        _active_stop = self._outer
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         if self.requested is None:
@@ -125,19 +125,19 @@ class GracefulStop:
             for number in numbers:
                 if received and number == signal.SIGTERM and "TORCHELASTIC_RUN_ID" in os.environ:
                     continue  # a scheduler sends it to every process, and torchrun repeats it to ours
-                if number in SIGNALS:
+                if number in STOP_SIGNALS:
                     received += 1
                 if received > 1:
                     os._exit(128 + number)
 
 
-_open: GracefulStop | None = None
+_active_stop: GracefulStop | None = None
 
 
-def _forget_in_child() -> None:
+def _reset_handlers_in_child() -> None:
     """Restore the handlers in a forked worker: it must die of SIGTERM, and its Ctrl-C must not count for the parent."""
-    if _open is not None:
-        _open._restore()
+    if _active_stop is not None:
+        _active_stop._restore()
 
 
-os.register_at_fork(after_in_child=_forget_in_child)
+os.register_at_fork(after_in_child=_reset_handlers_in_child)

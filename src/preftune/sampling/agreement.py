@@ -9,27 +9,27 @@ from typing import Self
 import numpy as np
 import torch
 
-from preftune.data.packing.images import images_of
+from preftune.data.packing.images import get_prompt_images
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.models.policy import LanguageModel
-from preftune.models.values import token_values
+from preftune.models.values import compute_token_values
 from preftune.sampling.samples import Sample
 
-PROBE = (
+PROBE_TEXT = (
     "Late in the autumn the ferry stopped at seven small harbours, "
     "and at each of them the captain handed over letters, flour and news. "
     "How many days did the whole journey take, "
     "if every stop lasted four hours and the sea between two of them took a night?"
 )
 """A fixed text that both the sampler and the trainer score."""
-TOLERANCE = {torch.float32: 1e-3, torch.bfloat16: 0.15}
+LOGP_TOLERANCE = {torch.float32: 1e-3, torch.bfloat16: 0.15}
 """Largest mean per-token log-probability difference (nats) between two correct implementations, by dtype."""
 
 
 @dataclass(frozen=True)
-class Agreement:
+class LogpAgreement:
     """Differences between the sampler's and the trainer's log-probabilities of the same tokens."""
 
     tokens: int
@@ -64,38 +64,38 @@ class Agreement:
         )
 
 
-def response_logps(
+def compute_response_logps(
     model: LanguageModel, prompts: Sequence[Sequence[int]], responses: Sequence[Sequence[int]]
 ) -> list[np.ndarray]:
     """Return each response's [T] token log-probabilities at temperature 1, given its prompt (both as token ids)."""
     records = [_make_record(prompt, response) for prompt, response in zip(prompts, responses, strict=True)]
-    return token_values(model, records)
+    return compute_token_values(model, records)
 
 
 def _make_record(prompt: Sequence[int], response: Sequence[int]) -> TokenizedRecord:
     prompt_ids = np.asarray(prompt, dtype=np.int64)
     response_ids = np.asarray(response, dtype=np.int64)
     return TokenizedRecord(
-        "", "", prompt_ids, (response_ids,), (False,), np.zeros(1), np.zeros((1, 1)), images=images_of(prompt)
+        "", "", prompt_ids, (response_ids,), (False,), np.zeros(1), np.zeros((1, 1)), images=get_prompt_images(prompt)
     )
 
 
-def agreement(model: LanguageModel, samples: Sequence[tuple[Sequence[int], Sample]]) -> Agreement:
+def measure_logp_agreement(model: LanguageModel, samples: Sequence[tuple[Sequence[int], Sample]]) -> LogpAgreement:
     """Compare the log-probabilities in (prompt, sample) pairs with those of the model they should come from."""
     prompts = [prompt for prompt, _ in samples]
-    trainer_logps = response_logps(model, prompts, [sample.ids for _, sample in samples])
-    return Agreement.of(np.concatenate([sample.logp for _, sample in samples]), np.concatenate(trainer_logps))
+    trainer_logps = compute_response_logps(model, prompts, [sample.ids for _, sample in samples])
+    return LogpAgreement.of(np.concatenate([sample.logp for _, sample in samples]), np.concatenate(trainer_logps))
 
 
-def summary(result: Agreement, compute: torch.dtype) -> str:
+def describe_agreement(result: LogpAgreement, compute: torch.dtype) -> str:
     """Return a one-line summary, with a warning if the sampler and the trainer cannot be the same model."""
     line = t("log-probabilities of vLLM and of this model differ by {result}", result)
-    if result.mean <= TOLERANCE[compute]:
+    if result.mean <= LOGP_TOLERANCE[compute]:
         return line
     return t("[yellow]{line}: is it the same model that is served?[/yellow]", line)
 
 
-class ServedWeights:
+class WeightSyncChecker:
     """Verifies that a server uses the weights it was sent, from both sides' [T] log-probabilities of a probe text.
 
     A tolerance alone would miss a training step whose effect is below it, so two more conditions are checked: the
@@ -104,14 +104,14 @@ class ServedWeights:
     """
 
     def __init__(self, compute: torch.dtype) -> None:
-        self.tolerance = TOLERANCE[compute]
+        self.tolerance = LOGP_TOLERANCE[compute]
         self.noise = 0.0
         self.first: np.ndarray | None = None
         self.last: tuple[np.ndarray, np.ndarray] | None = None
 
-    def check(self, served: np.ndarray, new: np.ndarray) -> Agreement:
+    def check(self, served: np.ndarray, new: np.ndarray) -> LogpAgreement:
         """Compare `served` with the trainer's `new` log-probabilities. Raises UserError if the weights differ."""
-        result = Agreement.of(served, new)
+        result = LogpAgreement.of(served, new)
         wrong = not result.mean <= self.tolerance
         if self.first is None or self.last is None:
             self.first = new

@@ -12,15 +12,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from preftune.data.packing.batch import Layout
+from preftune.data.packing.batch import PackedLayout
 from preftune.models.attention import PackedPlan
-from preftune.models.cpu import faster
+from preftune.models.cpu import with_cpu_kernel
 
-GROW = 32
+CAPACITY_MULTIPLE = 32
 """A store's token capacity is rounded up to a multiple of this."""
 
 
-class Store:
+class LayerKVStore:
     """Keys [rows, Hkv, d, tokens] and values [rows, Hkv, tokens, d] of one layer, grown on demand."""
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class Store:
             rows = max(rows, old_rows)
             tokens = max(tokens, old_tokens)
         heads, head_dim = like.shape[-2:]
-        tokens = -(-tokens // GROW) * GROW
+        tokens = -(-tokens // CAPACITY_MULTIPLE) * CAPACITY_MULTIPLE
         keys = like.new_zeros((rows, heads, head_dim, tokens))
         values = like.new_zeros((rows, heads, tokens, head_dim))
         if old is not None:
@@ -52,19 +52,19 @@ class Store:
             tensor[target[:allocated]] = tensor[source[:allocated]]
 
 
-class Cache:
+class KVCache:
     """Keys and values of all layers."""
 
     def __init__(self, layers: int) -> None:
-        self.prompts = [Store() for _ in range(layers)]
-        self.responses = [Store() for _ in range(layers)]
+        self.prompts = [LayerKVStore() for _ in range(layers)]
+        self.responses = [LayerKVStore() for _ in range(layers)]
 
 
-class Prefill(PackedPlan):
+class PrefillPlan(PackedPlan):
     """Attention plan for new prompts. It writes their keys and values to the cache, starting at slot `first`."""
 
-    def __init__(self, cache: Cache, lengths: tuple[int, ...], first: int, shared: int = 0) -> None:
-        super().__init__(Layout(tuple((length, ()) for length in lengths), shared))
+    def __init__(self, cache: KVCache, lengths: tuple[int, ...], first: int, shared: int = 0) -> None:
+        super().__init__(PackedLayout(tuple((length, ()) for length in lengths), shared))
         self.lengths = lengths
         self.first = first
         self.stores = iter(cache.prompts)
@@ -90,7 +90,7 @@ class Prefill(PackedPlan):
         return super().attend(q, k, v, window=window, scaling=scaling, softcap=softcap, sinks=sinks)
 
 
-class Rows(NamedTuple):
+class DecodeRows(NamedTuple):
     """The B responses of a decoding step, grouped by prompt."""
 
     slots: Tensor
@@ -103,7 +103,7 @@ class Rows(NamedTuple):
     """[B] number of cached response tokens."""
 
     @classmethod
-    def of(cls, group: Tensor, own: Tensor, lengths: Tensor) -> Rows:
+    def of(cls, group: Tensor, own: Tensor, lengths: Tensor) -> DecodeRows:
         """Group the rows. Row b has `own[b]` tokens and belongs to prompt `group[b]`, of length `lengths[group[b]]`."""
         order = torch.argsort(group, stable=True)
         counts = torch.bincount(group, minlength=len(lengths))
@@ -117,12 +117,12 @@ class Rows(NamedTuple):
         return cls(slots.view(len(lengths), group_size), place, lengths[group], own)
 
 
-class Decode:
+class DecodePlan:
     """Attention plan for one decoding step: row b is token `own[b]` (from 0) of a response to cache slot `group[b]`."""
 
-    def __init__(self, cache: Cache, group: Tensor, own: Tensor, lengths: Tensor) -> None:
+    def __init__(self, cache: KVCache, group: Tensor, own: Tensor, lengths: Tensor) -> None:
         self.stores = zip(cache.prompts, cache.responses, strict=True)
-        self.rows = Rows.of(group, own, lengths)
+        self.rows = DecodeRows.of(group, own, lengths)
         self.longest = int(own.max()) + 1
         self.position = self.rows.prompt + own
 
@@ -146,9 +146,9 @@ class Decode:
         return output.transpose(0, 1)
 
 
-def _example(dtype: torch.dtype) -> tuple[Any, ...]:
+def _make_example_arguments(dtype: torch.dtype) -> tuple[Any, ...]:
     """Return example arguments on which the compiled kernel is checked against `decode_attention`."""
-    rows = Rows.of(torch.tensor([0, 1, 0, 1, 1]), torch.tensor([3, 0, 40, 7, 33]), torch.tensor([21, 6]))
+    rows = DecodeRows.of(torch.tensor([0, 1, 0, 1, 1]), torch.tensor([3, 0, 40, 7, 33]), torch.tensor([21, 6]))
     q, *new = (torch.randn(5, heads, 16).to(dtype) for heads in (4, 2, 2))
     stores = (
         torch.randn(shape).to(dtype) for shape in ((2, 2, 16, 32), (2, 2, 32, 16), (5, 2, 16, 64), (5, 2, 64, 16))
@@ -156,7 +156,7 @@ def _example(dtype: torch.dtype) -> tuple[Any, ...]:
     return q, *new, *stores, rows, 30, 0.25, None, None
 
 
-@faster("decode_attention", _example)
+@with_cpu_kernel("decode_attention", _make_example_arguments)
 def decode_attention(
     q: Tensor,
     k: Tensor,
@@ -165,7 +165,7 @@ def decode_attention(
     prompt_values: Tensor,
     own_keys: Tensor,
     own_values: Tensor,
-    rows: Rows,
+    rows: DecodeRows,
     window: int | None,
     scaling: float,
     softcap: float | None,
@@ -193,7 +193,7 @@ def decode_attention(
     scores = torch.cat([by_row(by_prompt(query) @ prompt_keys[:groups]), query @ own_keys[:count]], -1)
     if softcap is not None:
         scores = torch.tanh(scores / softcap) * softcap
-    visible = _visible(rows, prompt_capacity, response_capacity, window)
+    visible = _make_attention_mask(rows, prompt_capacity, response_capacity, window)
     scores = scores.masked_fill(~visible[:, None, None], torch.finfo(scores.dtype).min)
     if sinks is not None:
         scores = torch.cat([scores, sinks.to(scores.dtype).view(1, kv_heads, -1, 1).expand(count, -1, -1, 1)], -1)
@@ -203,7 +203,7 @@ def decode_attention(
     return (from_prompt + from_response).reshape(count, heads, head_dim)
 
 
-def _visible(rows: Rows, prompt_capacity: int, response_capacity: int, window: int | None) -> Tensor:
+def _make_attention_mask(rows: DecodeRows, prompt_capacity: int, response_capacity: int, window: int | None) -> Tensor:
     """Return the [B, prompt_capacity + response_capacity] mask of cache entries that each new token attends to."""
     prompt_index = torch.arange(prompt_capacity, device=rows.own.device)
     response_index = torch.arange(response_capacity, device=rows.own.device)

@@ -18,9 +18,9 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Message, Response
 from preftune.language import t
 from preftune.runs.signals import GracefulStop
-from preftune.sampling.journal import Journal, partial, work_through
-from preftune.sampling.samples import Numbers, Prompts, Sample
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.journal import Journal, open_partial_journal, work_through
+from preftune.sampling.samples import PromptIds, ResponseRequest, Sample
+from preftune.sampling.sampling import SamplingParams
 
 
 class Sampler(Protocol):
@@ -33,9 +33,9 @@ class Sampler(Protocol):
 
     def generate(
         self,
-        prompts: Prompts,
-        n: Numbers,
-        sampling: Sampling,
+        prompts: PromptIds,
+        n: ResponseRequest,
+        sampling: SamplingParams,
         seed: int = 0,
         *,
         should_stop: Callable[[], bool] = lambda: False,
@@ -48,7 +48,7 @@ def sample_to_file(
     output: Path,
     examples: Sequence[Example],
     n: int,
-    sampling: Sampling,
+    sampling: SamplingParams,
     seed: int,
     *,
     facts: dict[str, Any],
@@ -67,8 +67,8 @@ def sample_to_file(
     offsets = [(draws or {}).get(example.id, 0) for example in examples]
     header = json.loads(json.dumps({"samples": 1, "seed": seed, **asdict(sampling), **facts}))
     total = n * len(examples)
-    with partial(output, header) as journal:
-        missing = _missing(examples, n, journal)
+    with open_partial_journal(output, header) as journal:
+        missing = _find_missing_responses(examples, n, journal)
         if any(missing):
             sampler, tokenizer = open_sampler()
             prompts = [tokenizer.encode_prompt(example.prompt, example.tools) for example in examples]
@@ -83,19 +83,19 @@ def sample_to_file(
                 on_done(done)
                 for generated in sampler.generate(prompts, numbers, sampling, seed, should_stop=should_stop):
                     sample = replace(generated, number=generated.number - offsets[generated.prompt])
-                    journal.add(_line(examples[sample.prompt], sample, tokenizer))
+                    journal.add(_to_journal_line(examples[sample.prompt], sample, tokenizer))
                     tokens += len(sample.written)
                     done += 1
                     on_done(done, f"{tokens / max(time.monotonic() - start, 1e-9):.0f} tokens/s")
                 return done == total or None
 
             work_through(sample_missing, console, t("responses of {source}", source), total, stop)
-        records = _records(examples, journal, n, source)
+        records = _build_records(examples, journal, n, source)
         formats.write(records, output)
     return records
 
 
-def _missing(examples: Sequence[Example], n: int, journal: Journal) -> list[list[int]]:
+def _find_missing_responses(examples: Sequence[Example], n: int, journal: Journal) -> list[list[int]]:
     """Return, for each prompt, the indices of the responses that are not in the journal yet."""
     missing = []
     for example in examples:
@@ -104,7 +104,7 @@ def _missing(examples: Sequence[Example], n: int, journal: Journal) -> list[list
     return missing
 
 
-def _records(examples: Sequence[Example], journal: Journal, n: int, source: str) -> list[Example]:
+def _build_records(examples: Sequence[Example], journal: Journal, n: int, source: str) -> list[Example]:
     """Build records from the prompts and their journaled responses, in index order.
 
     Multi-turn responses are grouped into one record for each distinct history before the final turn.
@@ -118,8 +118,8 @@ def _records(examples: Sequence[Example], journal: Journal, n: int, source: str)
             by_history.setdefault(history, []).append(_build_response(line, source))
         for history, responses in by_history.items():
             record = replace(example, responses=tuple(responses), source=example.source or source)
-            if history != NOTHING:
-                record = replace(record, prompt=_continued(example.prompt, *json.loads(history)))
+            if history != EMPTY_HISTORY:
+                record = replace(record, prompt=_extend_prompt(example.prompt, *json.loads(history)))
                 record = replace(record, id=record_id(record))
             records.append(record)
     return records
@@ -132,29 +132,29 @@ def _build_response(line: dict[str, Any], source: str) -> Response:
     return Response(line["text"], finished=line["finish"] == "stop", meta=meta, **optional)
 
 
-NOTHING = json.dumps(["", []])
+EMPTY_HISTORY = json.dumps(["", []])
 """History key of a response that directly follows its prompt."""
 
 
-def _continued(
+def _extend_prompt(
     prompt: str | tuple[Message, ...], opening: str, turns: Sequence[Mapping[str, Any]]
 ) -> tuple[Message, ...]:
     """Return the prompt with `opening` appended to its last message, followed by `turns`."""
     *first, last = as_turns(prompt)
-    return (*first, replace(last, content=last.content + opening), *map(_message, turns))
+    return (*first, replace(last, content=last.content + opening), *map(_to_message, turns))
 
 
-def _message(turn: Mapping[str, Any]) -> Message:
-    return Message(turn["role"], turn["content"], _extra(turn))
+def _to_message(turn: Mapping[str, Any]) -> Message:
+    return Message(turn["role"], turn["content"], _extract_extra_fields(turn))
 
 
-def _extra(turn: Mapping[str, Any]) -> dict[str, Any]:
+def _extract_extra_fields(turn: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in turn.items() if name not in ("role", "content")}
 
 
-def _line(example: Example, sample: Sample, tokenizer: ChatTokenizer) -> dict[str, Any]:
+def _to_journal_line(example: Example, sample: Sample, tokenizer: ChatTokenizer) -> dict[str, Any]:
     """Convert a sample to its journal line."""
-    text = tokenizer.sampled_text(example.prompt, sample.ids, sample.text_end)
+    text = tokenizer.decode_sample(example.prompt, sample.ids, sample.text_end)
     line = {
         "prompt": example.id,
         "number": sample.number,
@@ -165,6 +165,6 @@ def _line(example: Example, sample: Sample, tokenizer: ChatTokenizer) -> dict[st
     dialogue = sample.dialogue
     if dialogue is not None:
         answer = dialogue.messages[dialogue.last]
-        line |= {"text": answer["content"], "extra": _extra(answer), "reward": dialogue.reward}
+        line |= {"text": answer["content"], "extra": _extract_extra_fields(answer), "reward": dialogue.reward}
         line |= {"opening": dialogue.opening, "turns": dialogue.messages[: dialogue.last]}
     return line | {"logp": float(sample.logp.sum()), "drawn_logp": float(sample.drawn_logp.sum())}

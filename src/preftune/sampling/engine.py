@@ -20,59 +20,59 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import pad_sequence
 from transformers import GenerationConfig, LogitsProcessor, StoppingCriteria
 
-from preftune.data.packing.batch import common_prefix
-from preftune.data.packing.images import BatchImages, images_of
-from preftune.data.packing.tokenized_record import opening
+from preftune.data.packing.batch import shared_prefix_length
+from preftune.data.packing.images import BatchImages, get_prompt_images
+from preftune.data.packing.tokenized_record import shareable_prefix
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.models.logprobs import finish_logits
-from preftune.models.policy import LanguageModel, language_head
-from preftune.models.positions import rope_for
-from preftune.models.vision import prove_images
-from preftune.runs.device import exact_device, memory
-from preftune.sampling.cache import Cache, Decode, Prefill, Store
-from preftune.sampling.own_logits import OwnLogits, own_logits
-from preftune.sampling.samples import Numbers, Prompts, Row, Sample, numbers_of
-from preftune.sampling.sampling import Sampling, draw, stop_text_at, uniforms
+from preftune.models.logprobs import apply_bias_and_softcap
+from preftune.models.policy import LanguageModel, get_language_head
+from preftune.models.positions import use_rope_for_length
+from preftune.models.vision import verify_image_packing
+from preftune.runs.device import float64_device, get_memory_info
+from preftune.sampling.cache import DecodePlan, KVCache, LayerKVStore, PrefillPlan
+from preftune.sampling.own_logits import CustomLogitsProcessor, load_logits_processor
+from preftune.sampling.samples import PromptIds, ResponseRequest, RunningSequence, Sample, resolve_response_indices
+from preftune.sampling.sampling import SamplingParams, find_stop_string, make_seeded_uniforms, sample_tokens
 
-CACHE_BYTES = 2 * 10**9
+DEFAULT_CACHE_BYTES = 2 * 10**9
 """Default size of the KV cache."""
-PREFILL_TOKENS = 2048
+MAX_PREFILL_TOKENS = 2048
 """Maximum number of prompt tokens per prefill forward pass."""
 
 
-def cache_size(gigabytes: float, device: torch.device) -> int:
+def choose_cache_bytes(gigabytes: float, device: torch.device) -> int:
     """Return the KV cache size in bytes. On a GPU, the default grows to a third of the free memory if that is larger.
 
     More responses then fit in a batch, and a GPU decodes a large batch almost as fast as a single response.
     """
     size = int(gigabytes * 1e9)
-    if size != CACHE_BYTES or device.type == "cpu":
+    if size != DEFAULT_CACHE_BYTES or device.type == "cpu":
         return size
-    return max(size, memory(device)[0] // 3)
+    return max(size, get_memory_info(device)[0] // 3)
 
 
 @dataclass
-class Engine:
+class LocalEngine:
     """Samples responses from `model`. `turn_ends` are the end-of-turn token ids; stop strings need `decode`."""
 
     model: LanguageModel
     turn_ends: frozenset[int]
     decode: Callable[[Sequence[int]], str] | None = None
-    cache_bytes: int = CACHE_BYTES
+    cache_bytes: int = DEFAULT_CACHE_BYTES
     on_token: Callable[[int, int, int], None] | None = None
     """Called for each new token with the index of its prompt, the number of its response, and its id."""
     stop: tuple[str, ...] = field(default=(), init=False)
-    _change: OwnLogits | None = field(default=None, init=False)
+    _change: CustomLogitsProcessor | None = field(default=None, init=False)
     _ends: frozenset[int] = field(default=frozenset(), init=False)
     """`turn_ends`, plus the image tokens if prompts have images: a model cannot read one without its image."""
 
     @torch.no_grad()
     def generate(
         self,
-        prompts: Prompts,
-        n: Numbers,
-        sampling: Sampling,
+        prompts: PromptIds,
+        n: ResponseRequest,
+        sampling: SamplingParams,
         seed: int = 0,
         *,
         should_stop: Callable[[], bool] = lambda: False,
@@ -82,30 +82,30 @@ class Engine:
         A response depends only on its seed, prompt and index. `should_stop` is called at every step; if it returns
         True, unfinished responses are dropped. Raises UserError for a prompt that is empty or fills the context window.
         """
-        requested = numbers_of(prompts, n)
+        requested = resolve_response_indices(prompts, n)
         self._validate_prompts(prompts, requested)
-        prompt_images = [images for images in map(images_of, prompts) if images is not None]
-        prove_images(self.model.backbone, prompt_images)
+        prompt_images = [images for images in map(get_prompt_images, prompts) if images is not None]
+        verify_image_packing(self.model.backbone, prompt_images)
         image_tokens = prompt_images[0].reader.token_ids if prompt_images else ()
         self._ends = self.turn_ends | {int(token) for token in image_tokens}
         if sampling.stop and self.decode is None:
             raise ValueError("stop texts need a `decode`")
         self.stop = sampling.stop
-        self._change = own_logits(sampling)
+        self._change = load_logits_processor(sampling)
         # Sequences that may exceed `limit` use other RoPE frequencies, so they are generated separately.
         limit = self.model.backbone.same_rope_up_to or 0
-        is_long = [0 < limit < len(prompt) + self.room(prompt, sampling) for prompt in prompts]
+        is_long = [0 < limit < len(prompt) + self.get_token_budget(prompt, sampling) for prompt in prompts]
         for long_pass in sorted(set(is_long)):
             part = [numbers if long == long_pass else [] for numbers, long in zip(requested, is_long, strict=True)]
             length = limit + 1 if long_pass else limit
-            with rope_for(self.model.hf, max(1, length)):
+            with use_rope_for_length(self.model.hf, max(1, length)):
                 yield from self._generate_with_fixed_rope(prompts, part, sampling, seed, should_stop)
 
     def _generate_with_fixed_rope(
         self,
         prompts: Sequence[Sequence[int]],
         requested: list[list[int]],
-        sampling: Sampling,
+        sampling: SamplingParams,
         seed: int,
         should_stop: Callable[[], bool],
     ) -> Iterator[Sample]:
@@ -113,11 +113,14 @@ class Engine:
         needed = [i for i in range(len(prompts)) if requested[i]]
         waiting = deque(sorted(needed, key=lambda i: (-len(prompts[i]), i)))
         if not self.model.backbone.packed:
-            yield from generate_plainly(self, prompts, requested, waiting, sampling, seed, should_stop)
+            yield from generate_with_transformers(self, prompts, requested, waiting, sampling, seed, should_stop)
             return
         self.model.eval()
-        with cast_once(self.model.backbone.decoder, self.model.backbone.compute), self.model.backbone.precision():
-            yield from _Run(self, prompts, requested, waiting, sampling, seed).samples(should_stop)
+        with (
+            precast_linear_weights(self.model.backbone.decoder, self.model.backbone.compute),
+            self.model.backbone.precision(),
+        ):
+            yield from _BatchScheduler(self, prompts, requested, waiting, sampling, seed).samples(should_stop)
 
     @property
     def window(self) -> int | None:
@@ -139,19 +142,19 @@ class Engine:
                     fix="Shorten it.",
                 )
 
-    def room(self, prompt: Sequence[int], sampling: Sampling) -> int:
+    def get_token_budget(self, prompt: Sequence[int], sampling: SamplingParams) -> int:
         """Return the maximum response length: `max_new_tokens`, capped by the rest of the context window."""
         if self.window is None:
             return sampling.max_new_tokens
         return min(sampling.max_new_tokens, self.window - len(prompt))
 
-    def change(self, rows: Sequence[Row]) -> Callable[[Tensor], Tensor] | None:
+    def bind_logits_processor(self, rows: Sequence[RunningSequence]) -> Callable[[Tensor], Tensor] | None:
         """Return the custom logits processor bound to these responses, or None if there is none."""
         if self._change is None:
             return None
         return partial(self._change, [tuple(row.ids) for row in rows])
 
-    def advance(self, rows: Sequence[Row], tokens: Tensor, logp: Tensor, drawn: Tensor) -> list[int]:
+    def append_tokens(self, rows: Sequence[RunningSequence], tokens: Tensor, logp: Tensor, drawn: Tensor) -> list[int]:
         """Append one token to each response ([B] tensors), mark finished ones, and return the indices of the rest."""
         unfinished = []
         steps = zip(rows, tokens.tolist(), logp.tolist(), drawn.tolist(), strict=True)
@@ -179,19 +182,19 @@ class Engine:
         if not self.stop:
             return None
         assert self.decode is not None
-        return stop_text_at(self.decode(ids), self.stop)
+        return find_stop_string(self.decode(ids), self.stop)
 
 
-class _Run:
+class _BatchScheduler:
     """The state of one `generate` call: a row for each unfinished response, and their KV cache."""
 
     def __init__(
         self,
-        engine: Engine,
+        engine: LocalEngine,
         prompts: Sequence[Sequence[int]],
         requested: list[list[int]],
         waiting: deque[int],
-        sampling: Sampling,
+        sampling: SamplingParams,
         seed: int,
     ) -> None:
         self.engine = engine
@@ -207,11 +210,11 @@ class _Run:
         item_size = 2 if engine.model.backbone.compute == torch.bfloat16 else 4
         bytes_per_token = 2 * config.num_hidden_layers * kv_heads * head_dim * item_size
         self.capacity = max(1, engine.cache_bytes // bytes_per_token)
-        self.cache = Cache(config.num_hidden_layers)
-        weight, self.head = language_head(engine.model.backbone)
+        self.cache = KVCache(config.num_hidden_layers)
+        weight, self.head = get_language_head(engine.model.backbone)
         self.vocab_size = len(weight)
-        self.lm_head = product(weight, None, self.head["compute"])
-        self.rows: list[Row] = []
+        self.lm_head = make_linear_fn(weight, None, self.head["compute"])
+        self.rows: list[RunningSequence] = []
         self.slot_prompts: list[int] = []  # index of the prompt in each cache slot
         self.position_offsets: dict[int, int] = {}  # by prompt with images: its next position minus its length
         self.row_slots = torch.zeros(0, dtype=torch.long)  # [B] cache slot of each row's prompt
@@ -233,7 +236,7 @@ class _Run:
     def _cache_cost(self, prompt: int) -> int:
         """Return the maximum number of tokens that a prompt and its responses can occupy in the cache."""
         ids = self.prompts[prompt]
-        return len(ids) + len(self.requested[prompt]) * self.engine.room(ids, self.sampling)
+        return len(ids) + len(self.requested[prompt]) * self.engine.get_token_budget(ids, self.sampling)
 
     def _admit(self) -> None:
         """Prefill as many waiting prompts as fit in the cache. A prompt that needs more than all of it runs alone."""
@@ -247,7 +250,7 @@ class _Run:
             admitted.append(self.waiting.popleft())
         while admitted:
             batch = [admitted.pop(0)]
-            while admitted and sum(len(self.prompts[i]) for i in [*batch, admitted[0]]) <= PREFILL_TOKENS:
+            while admitted and sum(len(self.prompts[i]) for i in [*batch, admitted[0]]) <= MAX_PREFILL_TOKENS:
                 batch.append(admitted.pop(0))
             self._prefill(batch)
 
@@ -255,10 +258,10 @@ class _Run:
         """Run the prompts with these indices through the model, and add a row for each of their responses."""
         prompts = [self.prompts[i] for i in batch]
         lengths = tuple(map(len, prompts))
-        images = [images_of(prompt) for prompt in prompts]
-        shared = common_prefix([opening(*pair) for pair in zip(prompts, images, strict=True)])
+        images = [get_prompt_images(prompt) for prompt in prompts]
+        shared = shared_prefix_length([shareable_prefix(*pair) for pair in zip(prompts, images, strict=True)])
         counts = [len(self.requested[i]) for i in batch]
-        plan = Prefill(self.cache, lengths, len(self.slot_prompts), shared)
+        plan = PrefillPlan(self.cache, lengths, len(self.slot_prompts), shared)
         ids = plan.layout.gathered(torch.tensor([*chain.from_iterable(prompts)])).to(self.device)
         batch_images = BatchImages.of(images)
         if batch_images is None:
@@ -280,8 +283,11 @@ class _Run:
         self.cached_lengths = _extend(self.cached_lengths, nothing_cached)
         self.slot_prompts += batch
         for i, prompt in zip(batch, prompts, strict=True):
-            budget = self.engine.room(prompt, self.sampling)
-            self.rows += [Row(i, number, uniforms(self.seed, prompt, number, budget)) for number in self.requested[i]]
+            budget = self.engine.get_token_budget(prompt, self.sampling)
+            self.rows += [
+                RunningSequence(i, number, make_seeded_uniforms(self.seed, prompt, number, budget))
+                for number in self.requested[i]
+            ]
         if self.sampling.repetition_penalty != 1:
             seen = torch.zeros((len(batch), self.vocab_size), dtype=torch.bool, device=self.device)
             for row, prompt in enumerate(prompts):
@@ -301,7 +307,7 @@ class _Run:
         return positions
 
     def _run_decoder(
-        self, ids: Tensor, positions: Tensor, plan: Prefill | Decode, images: BatchImages | None = None
+        self, ids: Tensor, positions: Tensor, plan: PrefillPlan | DecodePlan, images: BatchImages | None = None
     ) -> Tensor:
         """Return the [T, D] hidden states of a packed row after the final norm. `images` belong to its prompts."""
         backbone = self.engine.model.backbone
@@ -317,7 +323,7 @@ class _Run:
         products = self.lm_head(self.states)
         if len(products) < len(self.rows):
             products = products[self.state_index]
-        logits = finish_logits(products, self.head["bias"], self.head["softcap"])
+        logits = apply_bias_and_softcap(products, self.head["bias"], self.head["softcap"])
         if self.head["scale"] == 1:
             return logits
         return logits.float() * self.head["scale"]
@@ -325,14 +331,14 @@ class _Run:
     def _sample_next_tokens(self) -> list[Sample]:
         """Sample the next token of every row, then remove and return the finished responses."""
         uniform = _next_uniforms(self.rows, self.device)
-        processor = self.engine.change(self.rows)
-        tokens, logp, sampling_logp = draw(self._logits(), uniform, self.sampling, self.seen, processor)
+        processor = self.engine.bind_logits_processor(self.rows)
+        tokens, logp, sampling_logp = sample_tokens(self._logits(), uniform, self.sampling, self.seen, processor)
         if self.seen is not None:
             self.seen[torch.arange(len(tokens), device=self.device), tokens] = True
         self.tokens = tokens
         self.states = self.states[:0]
         self.state_index = self.state_index[:0]
-        unfinished = self.engine.advance(self.rows, tokens, logp, sampling_logp)
+        unfinished = self.engine.append_tokens(self.rows, tokens, logp, sampling_logp)
         finished = [row.sample() for row in self.rows if row.finish is not None]
         if finished:
             self._compact(unfinished)
@@ -359,7 +365,7 @@ class _Run:
     def _forward(self) -> None:
         """Run one decoding step on the tokens that were just sampled."""
         prompt_lengths = torch.tensor([len(self.prompts[i]) for i in self.slot_prompts], device=self.device)
-        plan = Decode(self.cache, self.row_slots, self.cached_lengths, prompt_lengths)
+        plan = DecodePlan(self.cache, self.row_slots, self.cached_lengths, prompt_lengths)
         positions = plan.position
         if self.position_offsets:
             offsets = torch.tensor([self.position_offsets.get(i, 0) for i in self.slot_prompts], device=self.device)
@@ -376,12 +382,12 @@ def _extend(old: Tensor, new: Tensor) -> Tensor:
     return torch.cat([old.to(new), new])
 
 
-def _next_uniforms(rows: Sequence[Row], device: torch.device) -> Tensor:
+def _next_uniforms(rows: Sequence[RunningSequence], device: torch.device) -> Tensor:
     """Return the [B] float64 uniform numbers for the rows' next tokens."""
-    return torch.tensor([row.uniform[len(row.ids)] for row in rows], dtype=torch.float64, device=exact_device(device))
+    return torch.tensor([row.uniform[len(row.ids)] for row in rows], dtype=torch.float64, device=float64_device(device))
 
 
-def _move_to_front(stores: Sequence[Store], kept: list[int]) -> list[int]:
+def _move_to_front(stores: Sequence[LayerKVStore], kept: list[int]) -> list[int]:
     """Copy the `kept` rows over evicted ones so that they come first, and return the old index of each new row."""
     order = list(range(len(kept)))
     free = sorted(set(order) - set(kept))
@@ -393,11 +399,11 @@ def _move_to_front(stores: Sequence[Store], kept: list[int]) -> list[int]:
     return order
 
 
-ROWS = 128
+ONEDNN_BATCH_SIZE = 128
 """Batch size for which oneDNN chooses a weight's memory layout."""
 
 
-def product(weight: Tensor, bias: Tensor | None, dtype: torch.dtype) -> Callable[[Tensor], Tensor]:
+def make_linear_fn(weight: Tensor, bias: Tensor | None, dtype: torch.dtype) -> Callable[[Tensor], Tensor]:
     """Return a function that computes x @ weight.T + bias in `dtype`. On a CPU the weight is prepacked for oneDNN."""
     weight = weight.detach().to(dtype)
     if bias is not None:
@@ -405,13 +411,13 @@ def product(weight: Tensor, bias: Tensor | None, dtype: torch.dtype) -> Callable
     if weight.device.type == "cpu" and dtype == torch.bfloat16 and torch.backends.mkldnn.is_available():
         # Some builds of torch lack these operators; they fall back to F.linear.
         with contextlib.suppress(AttributeError, NotImplementedError, RuntimeError):
-            packed = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), ROWS)
+            packed = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), ONEDNN_BATCH_SIZE)
             return lambda x: torch.ops.mkldnn._linear_pointwise(x.to(dtype), packed, bias, "none", [], "")
     return lambda x: F.linear(x.to(dtype), weight, bias)
 
 
 @contextlib.contextmanager
-def cast_once(model: nn.Module, dtype: torch.dtype) -> Iterator[None]:
+def precast_linear_weights(model: nn.Module, dtype: torch.dtype) -> Iterator[None]:
     """Make linear layers use copies of their weights, cast once to `dtype`. The small LoRA adapters are not cast."""
     layers = [
         module
@@ -420,7 +426,7 @@ def cast_once(model: nn.Module, dtype: torch.dtype) -> Iterator[None]:
     ]
     try:
         for layer in layers:
-            vars(layer)["forward"] = product(layer.weight, layer.bias, dtype)
+            vars(layer)["forward"] = make_linear_fn(layer.weight, layer.bias, dtype)
         yield
     finally:
         for layer in layers:
@@ -429,16 +435,16 @@ def cast_once(model: nn.Module, dtype: torch.dtype) -> Iterator[None]:
 
 # --- fallback for models that do not support packed rows ---
 
-PLAIN_ROWS = 32
+FALLBACK_BATCH_SIZE = 32
 """Maximum number of responses per batch."""
 
 
-def generate_plainly(
-    engine: Engine,
+def generate_with_transformers(
+    engine: LocalEngine,
     prompts: Sequence[Sequence[int]],
     asked: Sequence[Sequence[int]],
     order: Sequence[int],
-    sampling: Sampling,
+    sampling: SamplingParams,
     seed: int,
     should_stop: Callable[[], bool],
 ) -> Iterator[Sample]:
@@ -451,30 +457,33 @@ def generate_plainly(
         return len(prompts[index])
 
     for _, same_length in groupby(sorted(order, key=prompt_length, reverse=True), prompt_length):
-        rows: list[Row] = []
+        rows: list[RunningSequence] = []
         for i in same_length:
-            budget = engine.room(prompts[i], sampling)
-            rows += [Row(i, number, uniforms(seed, prompts[i], number, budget)) for number in asked[i]]
-        for start in range(0, len(rows), PLAIN_ROWS):
-            batch = rows[start : start + PLAIN_ROWS]
-            _draw_batch(engine, prompts, batch, sampling, should_stop)
+            budget = engine.get_token_budget(prompts[i], sampling)
+            rows += [
+                RunningSequence(i, number, make_seeded_uniforms(seed, prompts[i], number, budget))
+                for number in asked[i]
+            ]
+        for start in range(0, len(rows), FALLBACK_BATCH_SIZE):
+            batch = rows[start : start + FALLBACK_BATCH_SIZE]
+            _generate_batch(engine, prompts, batch, sampling, should_stop)
             yield from (row.sample() for row in batch if row.finish is not None)
             if should_stop():
                 return
 
 
-def _draw_batch(
-    engine: Engine,
+def _generate_batch(
+    engine: LocalEngine,
     prompts: Sequence[Sequence[int]],
-    rows: list[Row],
-    sampling: Sampling,
+    rows: list[RunningSequence],
+    sampling: SamplingParams,
     should_stop: Callable[[], bool],
 ) -> None:
     backbone = engine.model.backbone
     model = backbone.hf
     ids = torch.tensor([prompts[row.prompt] for row in rows], device=backbone.device)
     rows_per_prompt = Counter(row.prompt for row in rows)
-    images = BatchImages.of([images_of(prompts[i]) for i in rows_per_prompt])
+    images = BatchImages.of([get_prompt_images(prompts[i]) for i in rows_per_prompt])
     image_inputs = {}
     if images is not None:
         image_inputs = backbone.seen(ids, images.to(backbone.device), [*rows_per_prompt.values()])
@@ -489,17 +498,17 @@ def _draw_batch(
                 generation_config=GenerationConfig(
                     max_new_tokens=len(rows[0].uniform), do_sample=False, pad_token_id=0
                 ),
-                logits_processor=[_Draw(engine, rows, sampling)],
-                stopping_criteria=[_AllEnded(rows, should_stop)],
+                logits_processor=[_SamplingProcessor(engine, rows, sampling)],
+                stopping_criteria=[_AllFinished(rows, should_stop)],
             )
     finally:
         model.generation_config = saved_config
 
 
-class _Draw(LogitsProcessor):
+class _SamplingProcessor(LogitsProcessor):
     """Samples each row's next token and masks all other tokens, so that greedy `generate` picks it."""
 
-    def __init__(self, engine: Engine, rows: list[Row], sampling: Sampling) -> None:
+    def __init__(self, engine: LocalEngine, rows: list[RunningSequence], sampling: SamplingParams) -> None:
         self.engine = engine
         self.rows = rows
         self.sampling = sampling
@@ -514,17 +523,17 @@ class _Draw(LogitsProcessor):
             seen = None
             if self.sampling.repetition_penalty != 1:
                 seen = torch.zeros_like(scores[live], dtype=torch.bool).scatter_(1, input_ids[live], True)
-            processor = self.engine.change(rows)
-            tokens, logp, sampling_logp = draw(scores[live].float(), uniform, self.sampling, seen, processor)
+            processor = self.engine.bind_logits_processor(rows)
+            tokens, logp, sampling_logp = sample_tokens(scores[live].float(), uniform, self.sampling, seen, processor)
             chosen[live] = tokens
-            self.engine.advance(rows, tokens, logp, sampling_logp)
+            self.engine.append_tokens(rows, tokens, logp, sampling_logp)
         return torch.full_like(scores, -torch.inf).scatter_(1, chosen.unsqueeze(1), 0.0)
 
 
-class _AllEnded(StoppingCriteria):
+class _AllFinished(StoppingCriteria):
     """Stops `generate` when every response has finished, or when `should_stop` returns True."""
 
-    def __init__(self, rows: list[Row], should_stop: Callable[[], bool]) -> None:
+    def __init__(self, rows: list[RunningSequence], should_stop: Callable[[], bool]) -> None:
         self.rows = rows
         self.should_stop = should_stop
 

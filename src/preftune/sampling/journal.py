@@ -15,14 +15,14 @@ from typing import Any, Self, TypeVar
 
 from rich.console import Console
 
-from preftune.data.formats import writable
+from preftune.data.formats import require_writable_path
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.progress import meter
 from preftune.runs.signals import GracefulStop, Stopped
 
-Made = TypeVar("Made")
-SYNC_EVERY = 2.0
+ResultT = TypeVar("Made")
+FSYNC_INTERVAL_SECONDS = 2.0
 """Seconds between `fsync` calls."""
 
 
@@ -54,9 +54,9 @@ class Journal:
             end = content.rfind(b"\n") + 1
             self._file.truncate(end)
             lines = content[:end].splitlines()
-            if self._replace and lines and _parsed(lines[0]) != self.header:
+            if self._replace and lines and _parse_line(lines[0]) != self.header:
                 lines = []
-            if len(lines) > 1 or (lines and _parsed(lines[0]) is None):
+            if len(lines) > 1 or (lines and _parse_line(lines[0]) is None):
                 self._check_header(lines[0])
             else:  # no result would be lost, so start over even if the settings differ
                 self._file.truncate(0)
@@ -64,7 +64,7 @@ class Journal:
         except BaseException:
             self._file.close()
             raise
-        for value in filter(None, map(_parsed, lines[1:])):
+        for value in filter(None, map(_parse_line, lines[1:])):
             if value.keys() >= {"prompt", "number"}:
                 self.done.setdefault(value["prompt"], {})[value["number"]] = value
             elif "question" in value:
@@ -96,7 +96,7 @@ class Journal:
         self._file.write(json.dumps(value, ensure_ascii=True, separators=(",", ":")).encode() + b"\n")
         self._file.flush()
         now = time.monotonic()
-        if now - self._synced > SYNC_EVERY:
+        if now - self._synced > FSYNC_INTERVAL_SECONDS:
             self._synced = now
             os.fsync(self._file.fileno())
 
@@ -110,7 +110,7 @@ class Journal:
             pass
 
     def _check_header(self, line: bytes) -> None:
-        stored = _parsed(line)
+        stored = _parse_line(line)
         if stored is None:
             fix = t("Remove {name}, or choose another output.", self.path.name)
             raise UserError(
@@ -130,7 +130,7 @@ class Journal:
             )
 
 
-def _parsed(line: bytes) -> dict[str, Any] | None:
+def _parse_line(line: bytes) -> dict[str, Any] | None:
     try:
         value = json.loads(line)
     except ValueError:
@@ -139,8 +139,8 @@ def _parsed(line: bytes) -> dict[str, Any] | None:
 
 
 def work_through(
-    do: Callable[..., Made | None], console: Console, title: str, total: int, stop: GracefulStop | None = None
-) -> Made:
+    do: Callable[..., ResultT | None], console: Console, title: str, total: int, stop: GracefulStop | None = None
+) -> ResultT:
     """Run `do(on_done=..., should_stop=...)` with a progress bar over `total` results, and return its value.
 
     `do` first calls `on_done` with the number of results already in the journal, and returns None if a signal
@@ -167,28 +167,28 @@ def work_through(
 
 
 @contextmanager
-def partial(output: Path, header: dict[str, Any]) -> Iterator[Journal]:
+def open_partial_journal(output: Path, header: dict[str, Any]) -> Iterator[Journal]:
     """Open a journal next to `output`, and delete it if the block ends without an error.
 
     Raises UserError if another process is writing this output, or has finished it in the meantime.
     """
     with Journal(output.with_name(f"{output.name}.partial"), header) as journal:
-        refuse_existing(output)
+        reject_existing_file(output)
         yield journal
         journal.path.unlink()
 
 
-def refuse_existing(output: Path) -> None:
+def reject_existing_file(output: Path) -> None:
     """Raise UserError if the file exists."""
     if output.exists():
         raise UserError("this file exists already", where=str(output), fix="Remove it, or give another --output.")
 
 
 @contextmanager
-def results_in(output: str | Path | None) -> Iterator[Path]:
+def prepare_results_path(output: str | Path | None) -> Iterator[Path]:
     """Yield the path for the results: `output`, or a temporary file if that is None."""
     if output is not None:
-        refuse_existing(writable(output))
+        reject_existing_file(require_writable_path(output))
         yield Path(output)
         return
     with TemporaryDirectory(prefix="preftune-") as folder:

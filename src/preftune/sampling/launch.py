@@ -16,9 +16,9 @@ import sys
 import threading
 import time
 
-GRACE = 10.0
+GRACE_SECONDS = 10.0
 """Seconds between SIGTERM and SIGKILL."""
-KEEP = b"k"
+KEEP_FOLDER = b"k"
 """Byte that a live owner writes to keep the folder."""
 
 
@@ -32,22 +32,22 @@ def main(folder: str, command: list[str]) -> int:
     # Survive the SIGTERM that is sent to the whole group. The command gets the default handler back.
     signal.signal(signal.SIGTERM, lambda *_: None)
     child = subprocess.Popen(command, stdin=subprocess.DEVNULL)
-    threading.Thread(target=_until_closed, args=(folder, orphaned), daemon=True).start()
+    threading.Thread(target=_kill_group_when_stdin_closes, args=(folder, orphaned), daemon=True).start()
     code = child.wait()
     if orphaned.is_set():
         shutil.rmtree(folder, ignore_errors=True)
     return code if code >= 0 else 128 - code  # 128 + signal number, as in a shell
 
 
-def _until_closed(folder: str, orphaned: threading.Event) -> None:
+def _kill_group_when_stdin_closes(folder: str, orphaned: threading.Event) -> None:
     kept = False
     while byte := os.read(0, 1):  # not sys.stdin: its lock would be held during interpreter shutdown
-        if byte == KEEP:
+        if byte == KEEP_FOLDER:
             kept = True
     if not kept:
         orphaned.set()
     os.killpg(0, signal.SIGTERM)
-    time.sleep(GRACE)
+    time.sleep(GRACE_SECONDS)
     if not kept:
         shutil.rmtree(folder, ignore_errors=True)
     os.killpg(0, signal.SIGKILL)

@@ -10,22 +10,24 @@ from torch import Tensor
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.own_code import load
-from preftune.sampling.sampling import Sampling
+from preftune.runs.own_code import load_custom_object
+from preftune.sampling.sampling import SamplingParams
 
-OwnLogits: TypeAlias = Callable[[Sequence[Sequence[int]], Tensor], Tensor]
+CustomLogitsProcessor: TypeAlias = Callable[[Sequence[Sequence[int]], Tensor], Tensor]
 """Maps the token ids of B partial responses and their logits [B, V] to new logits [B, V]."""
 
 
-def own_logits(sampling: Sampling) -> OwnLogits | None:
+def load_logits_processor(sampling: SamplingParams) -> CustomLogitsProcessor | None:
     """Load the logits processor named in `sampling`, or return None if there is none."""
     if sampling.logits is None:
         return None
     name, settings = sampling.logits
-    return partial(_changed, partial(load(name, "function"), **settings), name)
+    return partial(_apply_processor, partial(load_custom_object(name, "function"), **settings), name)
 
 
-def _changed(function: Callable[..., Tensor], name: str, responses: Sequence[Sequence[int]], logits: Tensor) -> Tensor:
+def _apply_processor(
+    function: Callable[..., Tensor], name: str, responses: Sequence[Sequence[int]], logits: Tensor
+) -> Tensor:
     """Call the processor. Raises UserError if its result has another shape or masks every token of a response."""
     try:
         changed = function(logits.clone(), responses)

@@ -19,13 +19,13 @@ from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
 from preftune.runs.device import CPU
-from preftune.sampling.agreement import agreement, summary
+from preftune.sampling.agreement import describe_agreement, measure_logp_agreement
 from preftune.sampling.draw import Sampler
-from preftune.sampling.engine import Engine, cache_size
-from preftune.sampling.vllm import VllmServer
+from preftune.sampling.engine import LocalEngine, choose_cache_bytes
+from preftune.sampling.vllm import VllmSampler
 
 
-class Responder:
+class GenerationBackend:
     """A model and its sampling backend. As a context manager, it stops the server on exit if it started one.
 
     With `vllm`, an external server must already serve this model, unless `reload` sends it the weights first.
@@ -53,13 +53,13 @@ class Responder:
         self.cache_gb = cache_gb
         self.vllm = vllm
         self.reload = reload
-        self.source = load.locate(model)
+        self.source = load.locate_model(model)
         self.tokenizer = load.load_tokenizer(
             self.source, chat_template=chat_template, plain_prompts=plain_prompts, system=system
         )
-        self._server: VllmServer | None = None
+        self._server: VllmSampler | None = None
 
-    def __enter__(self) -> Responder:
+    def __enter__(self) -> GenerationBackend:
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -84,8 +84,8 @@ class Responder:
         """Return the sampler and the tokenizer, starting the backend if needed."""
         if self.vllm is None:
             policy = self.policy
-            size = cache_size(self.cache_gb, self.device)
-            return Engine(policy, self.tokenizer.turn_ends, self.tokenizer.decode, size), self.tokenizer
+            size = choose_cache_bytes(self.cache_gb, self.device)
+            return LocalEngine(policy, self.tokenizer.turn_ends, self.tokenizer.decode, size), self.tokenizer
         if self._server is None:
             self._start(self.vllm)
         assert self._server is not None
@@ -93,14 +93,14 @@ class Responder:
 
     def _start(self, config: VllmConfig) -> None:
         self._scratch = tempfile.TemporaryDirectory(prefix="preftune-")
-        folder = plain_folder(self.source, self.tokenizer, Path(self._scratch.name))
-        self._server = VllmServer(
+        folder = ensure_safetensors_folder(self.source, self.tokenizer, Path(self._scratch.name))
+        self._server = VllmSampler(
             config,
             folder,
             self.tokenizer.turn_ends,
             self.tokenizer.decode,
             compute=self.compute,
-            cache_bytes=cache_size(self.cache_gb, CPU),
+            cache_bytes=choose_cache_bytes(self.cache_gb, CPU),
             say=self._warn,
         )
         if not config.addresses:
@@ -111,10 +111,10 @@ class Responder:
         if config.addresses:
             if self.reload:
                 self._server.serve(folder)
-            self._server.prove(self.policy, self.tokenizer)
+            self._server.verify_weights(self.policy, self.tokenizer)
 
     @property
-    def serves(self) -> bool:
+    def has_server(self) -> bool:
         """Whether a vLLM server is currently in use."""
         return self._server is not None
 
@@ -125,15 +125,15 @@ class Responder:
         self._server = None
         if server is None or not server.seen:
             return {}
-        result = agreement(self.policy, server.seen)
-        self.console.print(summary(result, self.compute), soft_wrap=True)
+        result = measure_logp_agreement(self.policy, server.seen)
+        self.console.print(describe_agreement(result, self.compute), soft_wrap=True)
         return {"sampler_mismatch": result.mean, "sampler_kl": result.k3}
 
     def _warn(self, line: str) -> None:
         self.console.print(line, soft_wrap=True, style="yellow", markup=False)
 
 
-def plain_folder(source: load.ModelSource, tokenizer: ChatTokenizer, scratch: Path) -> str:
+def ensure_safetensors_folder(source: load.ModelSource, tokenizer: ChatTokenizer, scratch: Path) -> str:
     """Return a plain safetensors folder of the model. Adapters and other formats are first converted into `scratch`."""
     source = source.plain
     root = Path(source.whole)

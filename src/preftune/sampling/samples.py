@@ -8,17 +8,17 @@ from typing import Any, Literal
 
 import numpy as np
 
-from preftune.data.packing.images import images_of
+from preftune.data.packing.images import get_prompt_images
 from preftune.data.packing.tokenized_record import TokenizedRecord
 
-Finish = Literal["stop", "length"]
-Prompts = Sequence[Sequence[int]]
+FinishReason = Literal["stop", "length"]
+PromptIds = Sequence[Sequence[int]]
 """The token ids of each prompt."""
-Numbers = int | Sequence[Sequence[int]]
+ResponseRequest = int | Sequence[Sequence[int]]
 """The number of responses per prompt, or the indices of the requested responses for each prompt."""
 
 
-def numbers_of(prompts: Prompts, n: Numbers) -> list[list[int]]:
+def resolve_response_indices(prompts: PromptIds, n: ResponseRequest) -> list[list[int]]:
     """Return the indices of the requested responses for each prompt."""
     if isinstance(n, int):
         return [list(range(n)) for _ in prompts]
@@ -26,7 +26,7 @@ def numbers_of(prompts: Prompts, n: Numbers) -> list[list[int]]:
 
 
 @dataclass(frozen=True)
-class Dialogue:
+class MultiTurnTrajectory:
     """The trajectory of a multi-turn response. All fields are plain data that survives a JSON round trip."""
 
     start: list[int]
@@ -65,7 +65,7 @@ class Sample:
     number: int
     """Index among the prompt's N responses."""
     ids: tuple[int, ...]
-    finish: Finish
+    finish: FinishReason
     """stop: the model ended its turn, or a stop string appeared; length: the response was truncated."""
     logp: np.ndarray
     """[T] log-probability of each token at temperature 1."""
@@ -73,7 +73,7 @@ class Sample:
     """[T] log-probability under the sampling distribution (after temperature, truncation and penalty)."""
     text_end: int | None = None
     """Length of the decoded text before the stop string that ended it."""
-    dialogue: Dialogue | None = None
+    dialogue: MultiTurnTrajectory | None = None
     """Set for multi-turn responses: `ids` then cover all turns, but `logp` and `drawn_logp` only the model's tokens."""
 
     @property
@@ -94,7 +94,7 @@ class Sample:
 
 
 @dataclass
-class Row:
+class RunningSequence:
     """A response that is still being generated."""
 
     prompt: int
@@ -104,7 +104,7 @@ class Row:
     ids: list[int] = field(default_factory=list)
     logp: list[float] = field(default_factory=list)
     drawn: list[float] = field(default_factory=list)
-    finish: Finish | None = None
+    finish: FinishReason | None = None
     text_end: int | None = None
 
     def sample(self) -> Sample:
@@ -121,14 +121,16 @@ class Row:
         )
 
 
-def as_tree(prompt: Sequence[int], samples: Sequence[Sample], *, name: str = "", where: str = "") -> TokenizedRecord:
+def samples_to_record(
+    prompt: Sequence[int], samples: Sequence[Sample], *, name: str = "", where: str = ""
+) -> TokenizedRecord:
     """Combine a prompt's responses into one tokenised record without scores or preferences.
 
     An environment may extend the prompt differently in each conversation; the record's prompt is then their common
     prefix. Tokens that the model did not generate are masked out of the loss.
     """
     count = len(samples)
-    images = images_of(prompt)
+    images = get_prompt_images(prompt)
     mask = None
     ids = [np.asarray(sample.ids, dtype=np.int64) for sample in samples]
     if any(sample.dialogue for sample in samples):

@@ -17,16 +17,16 @@ from torch import Tensor
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.own_code import load, settings_for
+from preftune.runs.own_code import load_custom_object, select_accepted_settings
 
-BLOCK = 64
+CDF_BLOCK_SIZE = 64
 """Number of tokens whose probabilities are summed into one block before the cumulative sum."""
-CANDIDATES = 1024
+TOP_CANDIDATES = 1024
 """Number of top tokens sorted for top-p and min-p. If they do not suffice, the whole vocabulary is sorted."""
 
 
 @dataclass(frozen=True)
-class Sampling:
+class SamplingParams:
     """Sampling parameters, applied in this order: repetition penalty, `logits`, temperature, top-k, top-p, min-p."""
 
     max_new_tokens: int = 256
@@ -62,7 +62,10 @@ class Sampling:
     def of(cls, config: Any, temperature: float) -> Self:
         """Build the parameters from a run's config, at the given temperature."""
         rollout = {setting.name: getattr(config.rollout, setting.name, None) for setting in fields(cls)}
-        processor = config.logits and (config.logits, settings_for(load(config.logits, "function"), config.method))
+        processor = config.logits and (
+            config.logits,
+            select_accepted_settings(load_custom_object(config.logits, "function"), config.method),
+        )
         return cls(**rollout | {"temperature": temperature, "logits": processor})
 
     @property
@@ -71,12 +74,12 @@ class Sampling:
         return self.top_p < 1 or self.top_k > 0 or self.min_p > 0
 
     @property
-    def differs(self) -> bool:
+    def changes_distribution(self) -> bool:
         """Whether the sampling distribution differs from the model's distribution at this temperature."""
         return self.truncates or self.logits is not None
 
 
-def uniforms(seed: int, prompt: Sequence[int], number: int, count: int) -> np.ndarray:
+def make_seeded_uniforms(seed: int, prompt: Sequence[int], number: int, count: int) -> np.ndarray:
     """Return [count] uniform numbers in [0, 1) for response `number` to `prompt` (token ids).
 
     They depend only on the arguments, so a response is independent of the other responses in its batch.
@@ -86,20 +89,20 @@ def uniforms(seed: int, prompt: Sequence[int], number: int, count: int) -> np.nd
     return np.random.Generator(np.random.Philox(np.random.SeedSequence(key))).random(count)
 
 
-def stop_text_at(text: str, stop: Sequence[str]) -> int | None:
+def find_stop_string(text: str, stop: Sequence[str]) -> int | None:
     """Return the index of the earliest stop string in `text`, or None if there is none."""
     return min((index for index in map(text.find, stop) if index >= 0), default=None)
 
 
-def penalise(logits: Tensor, seen: Tensor, penalty: float) -> Tensor:
+def apply_repetition_penalty(logits: Tensor, seen: Tensor, penalty: float) -> Tensor:
     """Penalise the [B, V] logits marked in `seen` [B, V]: divide positive ones by `penalty`, multiply the others."""
     return torch.where(seen, torch.where(logits > 0, logits / penalty, logits * penalty), logits)
 
 
-def draw(
+def sample_tokens(
     logits: Tensor,
     uniform: Tensor,
-    sampling: Sampling,
+    sampling: SamplingParams,
     seen: Tensor | None = None,
     change: Callable[[Tensor], Tensor] | None = None,
 ) -> tuple[Tensor, Tensor, Tensor]:
@@ -114,32 +117,32 @@ def draw(
     logits = logits.float()
     processed = logits
     if seen is not None:
-        processed = penalise(processed, seen, sampling.repetition_penalty)
+        processed = apply_repetition_penalty(processed, seen, sampling.repetition_penalty)
     if change is not None:
         processed = change(processed)
     if sampling.temperature == 0:
         tokens = processed.argmax(1)
-        return tokens, _logp(logits, tokens), torch.zeros_like(logits[:, 0])
+        return tokens, _gather_logp(logits, tokens), torch.zeros_like(logits[:, 0])
     if sampling.temperature != 1:
         processed = processed / sampling.temperature
     if sampling.truncates:
-        tokens, sampling_logp = _from_candidates(processed, uniform, sampling)
-        return tokens, _logp(logits, tokens), sampling_logp
+        tokens, sampling_logp = _sample_truncated(processed, uniform, sampling)
+        return tokens, _gather_logp(logits, tokens), sampling_logp
     max_logit = processed.amax(1, keepdim=True)
-    tokens, total = _inverse_cdf((processed - max_logit).exp_(), uniform)
+    tokens, total = _sample_inverse_cdf((processed - max_logit).exp_(), uniform)
     shifted_logit = (processed.gather(1, tokens.unsqueeze(1)) - max_logit).squeeze(1)
     sampling_logp = shifted_logit - total.log().float().to(logits.device)
     if processed is logits:
         return tokens, sampling_logp, sampling_logp
-    return tokens, _logp(logits, tokens), sampling_logp
+    return tokens, _gather_logp(logits, tokens), sampling_logp
 
 
-def _logp(logits: Tensor, tokens: Tensor) -> Tensor:
+def _gather_logp(logits: Tensor, tokens: Tensor) -> Tensor:
     """Return the [B] log-probabilities of `tokens` [B] under `logits` [B, V]."""
     return logits.gather(1, tokens.unsqueeze(1)).squeeze(1) - logits.logsumexp(1)
 
 
-def _inverse_cdf(weights: Tensor, uniform: Tensor) -> tuple[Tensor, Tensor]:
+def _sample_inverse_cdf(weights: Tensor, uniform: Tensor) -> tuple[Tensor, Tensor]:
     """Return the [B] indices where the cumulative sum of `weights` [B, V] exceeds `uniform` * total, and the totals.
 
     The search finds the block first, then the offset in it: a cumulative sum over the whole vocabulary would take
@@ -147,9 +150,9 @@ def _inverse_cdf(weights: Tensor, uniform: Tensor) -> tuple[Tensor, Tensor]:
     """
     device = weights.device
     float64_device = uniform.device
-    if weights.shape[1] % BLOCK:
-        weights = F.pad(weights, (0, BLOCK - weights.shape[1] % BLOCK))
-    blocks = weights.unflatten(1, (-1, BLOCK))
+    if weights.shape[1] % CDF_BLOCK_SIZE:
+        weights = F.pad(weights, (0, CDF_BLOCK_SIZE - weights.shape[1] % CDF_BLOCK_SIZE))
+    blocks = weights.unflatten(1, (-1, CDF_BLOCK_SIZE))
     ends = blocks.sum(2).to(float64_device).double().cumsum(1)
     total = ends[:, -1]
     target = (uniform * total).unsqueeze(1)
@@ -158,17 +161,17 @@ def _inverse_cdf(weights: Tensor, uniform: Tensor) -> tuple[Tensor, Tensor]:
     block_weights = blocks[torch.arange(len(blocks), device=device), block.squeeze(1).to(device)].to(float64_device)
     offset = torch.searchsorted(block_weights.double().cumsum(1), target - mass_before, right=True)
     # Rounding must not step past the last token with nonzero probability.
-    last_nonzero = BLOCK - 1 - block_weights.gt(0).flip(1).int().argmax(1, keepdim=True)
-    return (block * BLOCK + torch.minimum(offset, last_nonzero)).squeeze(1).to(device), total
+    last_nonzero = CDF_BLOCK_SIZE - 1 - block_weights.gt(0).flip(1).int().argmax(1, keepdim=True)
+    return (block * CDF_BLOCK_SIZE + torch.minimum(offset, last_nonzero)).squeeze(1).to(device), total
 
 
-def _from_candidates(logits: Tensor, uniform: Tensor, sampling: Sampling) -> tuple[Tensor, Tensor]:
+def _sample_truncated(logits: Tensor, uniform: Tensor, sampling: SamplingParams) -> tuple[Tensor, Tensor]:
     """Sample from temperature-scaled `logits` [B, V] with top-k, top-p and min-p.
 
     Returns the [B] tokens and their log-probabilities under the truncated distribution.
     """
     vocab_size = logits.shape[1]
-    count = min(sampling.top_k or CANDIDATES, vocab_size)
+    count = min(sampling.top_k or TOP_CANDIDATES, vocab_size)
     values, tokens = logits.topk(count, dim=1)
     if not sampling.top_k:
         mass = (values - logits.logsumexp(1, keepdim=True)).exp_().sum(1)
@@ -193,7 +196,7 @@ def _from_candidates(logits: Tensor, uniform: Tensor, sampling: Sampling) -> tup
         kept &= nucleus >= sampling.min_p * nucleus.amax(1, keepdim=True)
     kept[:, 0] = True
     probs = probs * kept
-    index, mass = _inverse_cdf(probs, uniform)
+    index, mass = _sample_inverse_cdf(probs, uniform)
     index = index.unsqueeze(1)
     sampling_logp = probs.gather(1, index).squeeze(1).log().to(mass.device) - mass.log()
     return tokens.gather(1, index).squeeze(1), sampling_logp.to(logits.dtype).to(logits.device)

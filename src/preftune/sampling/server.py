@@ -23,7 +23,7 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.sampling import launch, worker
 
-CONSEQUENCES = (
+SECONDARY_ERROR_MARKERS = (
     "root cause",
     "Engine core initialization",
     "RuntimeError: cancelled",
@@ -31,7 +31,7 @@ CONSEQUENCES = (
     "failed to be inspected",
 )
 """Substrings of errors that are only a consequence of another error."""
-UNSET = (
+EXCLUDED_ENV_VARS = (
     "LD_PRELOAD",
     "PYTHONHOME",
     "PYTHONPATH",
@@ -44,13 +44,13 @@ UNSET = (
     "MASTER_PORT",
 )
 """Environment variables that the server must not inherit, as it may run in another Python installation."""
-ON_CPU = ("--enforce-eager", "--no-enable-chunked-prefill")
+CPU_ARGUMENTS = ("--enforce-eager", "--no-enable-chunked-prefill")
 """Arguments on a CPU: compilation takes minutes there, and vLLM 0.32 crashes on chunked prefill with a seed."""
 
-WITHIN_GPU = ("--weight-transfer-config", '{"backend": "ipc"}')
+IPC_ARGUMENTS = ("--weight-transfer-config", '{"backend": "ipc"}')
 
 
-class Child:
+class VllmProcess:
     """`vllm serve` as a child process. It listens on a Unix socket in a private folder, which also holds its log.
 
     With `address` (http://host:port of this machine) it listens there instead, so that other machines can reach it.
@@ -114,9 +114,9 @@ class Child:
         command += ["--generation-config", "vllm", "--logprobs-mode", "processed_logprobs"]
         command += ["--worker-extension-cls", "preftune_worker.Reload"]
         if not torch.cuda.is_available():
-            command += ON_CPU
+            command += CPU_ARGUMENTS
         if self.config.weights == "ipc":
-            command += WITHIN_GPU
+            command += IPC_ARGUMENTS
         return [*command, *self.config.arguments]
 
     @property
@@ -130,10 +130,10 @@ class Child:
             return
         assert self._process.stdin is not None
         with contextlib.suppress(BrokenPipeError):  # it has already exited
-            self._process.stdin.write(launch.KEEP)
+            self._process.stdin.write(launch.KEEP_FOLDER)
             self._process.stdin.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(launch.GRACE + 5)
+            self._process.wait(launch.GRACE_SECONDS + 5)
         self._kill_process_group()
         self._process.wait()
         self._process = None
@@ -149,7 +149,7 @@ class Child:
         self.stop()
         shutil.rmtree(self.folder, ignore_errors=True)
 
-    def last_words(self) -> str:
+    def read_exit_reason(self) -> str:
         """Return the log line that best explains why the server exited."""
         text = re.sub(r"\x1b\[[\d;]*m", "", self.log.read_text(errors="replace")) if self.log.exists() else ""
         lines = [re.sub(r"^\([^)]*\)\s*", "", line).strip() for line in text.splitlines()]
@@ -171,7 +171,7 @@ class Child:
         env = {
             name: value
             for name, value in os.environ.items()
-            if name not in UNSET and not name.startswith("TORCHELASTIC_")
+            if name not in EXCLUDED_ENV_VARS and not name.startswith("TORCHELASTIC_")
         }
         env |= {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_DO_NOT_TRACK": "1", "VLLM_SERVER_DEV_MODE": "1"}
         env.setdefault("VLLM_CPU_KVCACHE_SPACE", str(max(1, round(self.cache_bytes / 2**30))))
@@ -180,7 +180,7 @@ class Child:
 
 
 def _is_consequence(error_line: str) -> bool:
-    return any(marker in error_line for marker in CONSEQUENCES)
+    return any(marker in error_line for marker in SECONDARY_ERROR_MARKERS)
 
 
 def wait_until(ready: Callable[[], bool], seconds: float, leaving: threading.Event, *, every: float = 0.1) -> bool:

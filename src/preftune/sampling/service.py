@@ -14,22 +14,22 @@ from torch import Tensor
 from preftune.config.rollout import VllmConfig
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.http import Caller, Slow, Unreached, message
-from preftune.sampling.server import Child, wait_until
-from preftune.sampling.transfer import Transfer, WithinGpu
+from preftune.runs.http import HttpClient, RequestFailed, RequestTimedOut, extract_error_message
+from preftune.sampling.server import VllmProcess, wait_until
+from preftune.sampling.transfer import IpcWeightSender, NcclWeightSender
 
-ATTEMPTS = 6
+MAX_ATTEMPTS = 6
 """Maximum number of attempts per request."""
-DEATHS = 3
+MAX_CRASHES = 3
 """Maximum number of server crashes without a response in between."""
-TRANSIENT = frozenset({408, 409, 425, 429})
+RETRYABLE_STATUSES = frozenset({408, 409, 425, 429})
 """HTTP statuses below 500 after which a retry may succeed."""
-RESETS = 9
+MAX_CACHE_RESETS = 9
 """Maximum number of attempts to reset the prefix cache; they span 13 seconds."""
-KEPT = t("The responses so far are kept: run the same command again to continue.")
+RESUME_HINT = t("The responses so far are kept: run the same command again to continue.")
 
 
-class Service:
+class VllmClient:
     """Serves `model`, a plain Hugging Face folder or a Hub id, with compute type `dtype` ("bfloat16", "float32").
 
     With a `url` the server is external; otherwise `start` launches one and `close` stops it. All other methods wait
@@ -42,8 +42,8 @@ class Service:
         self.config = config
         self.model = model
         self.say = say
-        self.child = None if url else Child(config, dtype, cache_bytes)
-        self.caller = Caller(url.rstrip("/") if url else self.child.address)  # type: ignore[union-attr]
+        self.child = None if url else VllmProcess(config, dtype, cache_bytes)
+        self.caller = HttpClient(url.rstrip("/") if url else self.child.address)  # type: ignore[union-attr]
         self.where = url or "rollout.vllm"
         self.window = 0
         """Context window in tokens (prompt plus response)."""
@@ -57,7 +57,7 @@ class Service:
         """Saves weights that were sent from GPU memory to a folder, in case the server has to be restarted."""
         self._sleeping = False
         self._weights_replaced = False
-        self._transfer: Transfer | None = None
+        self._transfer: NcclWeightSender | None = None
         self._crashes = 0
         self._starts = 0
         self._recovery_lock = threading.Lock()
@@ -99,10 +99,10 @@ class Service:
         """Wait until the server responds, restarting a dead child process. Raises UserError after too many failures."""
 
         def done_waiting() -> bool:
-            return self._has_exited() or should_stop() or self.caller.healthy(leaving)
+            return self._has_exited() or should_stop() or self.caller.is_healthy(leaving)
 
         with self._recovery_lock:
-            if self.caller.healthy(leaving) and not self._has_exited():
+            if self.caller.is_healthy(leaving) and not self._has_exited():
                 return
             while not (leaving.is_set() or should_stop()):
                 if self._has_exited():
@@ -113,7 +113,7 @@ class Service:
                     raise UserError(
                         t("no vLLM server answers within {patience:g} s", self.config.patience),
                         where=self.where,
-                        fix=KEPT,
+                        fix=RESUME_HINT,
                     )
                 if not self._has_exited():
                     break
@@ -126,15 +126,17 @@ class Service:
         if self._weights_replaced and self.write is not None:
             self.model = self.write()
         elif self._weights_replaced and self.config.weights in ("nccl", "ipc"):
-            raise UserError("the vLLM server was away and has lost the policy's weights", where=self.where, fix=KEPT)
+            raise UserError(
+                "the vLLM server was away and has lost the policy's weights", where=self.where, fix=RESUME_HINT
+            )
 
     def _restart_after_crash(self, leaving: threading.Event) -> None:
         assert self.child is not None
         self._require_files()
-        reason = self.child.last_words()
+        reason = self.child.read_exit_reason()
         self._crashes += 1
-        if self._crashes > DEATHS or not self.name:  # a server that never came up would fail again
-            raise UserError(t("the vLLM server ended: {reason}", reason), where=self.where, fix=KEPT)
+        if self._crashes > MAX_CRASHES or not self.name:  # a server that never came up would fail again
+            raise UserError(t("the vLLM server ended: {reason}", reason), where=self.where, fix=RESUME_HINT)
         self.say(t("the vLLM server ended ({reason}); it is started again", reason))
         if not leaving.wait(2.0 ** (self._crashes - 1)):
             self._launch()
@@ -151,7 +153,7 @@ class Service:
             status, answer = self.caller.ask("/v1/models", timeout=60)
             name = str(answer["data"][0]["id"])
             self.window = int(answer["data"][0]["max_model_len"])
-        except Unreached as error:
+        except RequestFailed as error:
             raise UserError(t("the vLLM server does not answer: {error}", error), where=self.where) from None
         except (KeyError, IndexError, TypeError, ValueError):
             raise UserError(
@@ -187,7 +189,7 @@ class Service:
         leaving = leaving or threading.Event()
         reason = ""
         timeouts = 0
-        for attempt in range(ATTEMPTS):
+        for attempt in range(MAX_ATTEMPTS):
             if leaving.wait(0.25 * 2**attempt if attempt else 0):
                 return None
             starts = self._starts
@@ -195,23 +197,23 @@ class Service:
                 choice = self._request_completion(body, leaving)
                 self._crashes = 0
                 return choice
-            except Unreached as error:
+            except RequestFailed as error:
                 if leaving.is_set():
                     return None
                 reason = str(error)
-                if isinstance(error, Slow):
+                if isinstance(error, RequestTimedOut):
                     timeouts += 1
                     if timeouts == 2:
-                        fix = t("Raise vllm.timeout, or lower vllm.parallel. {kept}", KEPT)
+                        fix = t("Raise vllm.timeout, or lower vllm.parallel. {kept}", RESUME_HINT)
                         raise UserError(
                             t("the vLLM server gave, twice, {reason}", reason), where="vllm.timeout", fix=fix
                         ) from None
                     self._kill_if_not_restarted(starts)
                 self._wait_until_healthy(leaving)
         raise UserError(
-            t("the vLLM server gave no response in {attempts} tries: {reason}", ATTEMPTS, reason),
+            t("the vLLM server gave no response in {attempts} tries: {reason}", MAX_ATTEMPTS, reason),
             where=self.where,
-            fix=KEPT,
+            fix=RESUME_HINT,
         )
 
     def score(
@@ -242,7 +244,7 @@ class Service:
             return (logps,)
         return logps, top[..., 0].astype(np.int64), top[..., 1]
 
-    def tokens_of(self, text: str | Sequence[Mapping[str, str]]) -> list[int]:
+    def tokenize(self, text: str | Sequence[Mapping[str, str]]) -> list[int]:
         """Tokenise a text (without special tokens) or messages on the server. Raises UserError if that fails."""
         body: dict[str, Any] = {"model": self.name, "add_special_tokens": False}
         if isinstance(text, str):
@@ -252,7 +254,7 @@ class Service:
         try:
             status, answer = self.caller.ask("/tokenize", body, timeout=60)
             return [int(token) for token in answer["tokens"]]
-        except Unreached as error:
+        except RequestFailed as error:
             raise UserError(t("the vLLM server does not answer: {error}", error), where=self.where) from None
         except (KeyError, TypeError, ValueError):
             raise UserError(
@@ -269,11 +271,12 @@ class Service:
             request = {name: value for name, value in body.items() if name != "prompt"}
             request |= {"logprobs": True, "top_logprobs": 0}
         status, answer = self.caller.ask(path, request, timeout=self.config.timeout, leaving=leaving)
-        if status >= 500 or status in TRANSIENT:
-            raise Unreached(t("status {status}: {answer}", status, message(answer)))
+        if status >= 500 or status in RETRYABLE_STATUSES:
+            raise RequestFailed(t("status {status}: {answer}", status, extract_error_message(answer)))
         if status != 200:
             raise UserError(
-                t("the vLLM server refuses with status {status}: {answer}", status, message(answer)), where=self.where
+                t("the vLLM server refuses with status {status}: {answer}", status, extract_error_message(answer)),
+                where=self.where,
             )
         try:
             (choice,) = answer["choices"]
@@ -294,7 +297,7 @@ class Service:
             what = "the server's answer is no completion of vLLM with token ids and log-probabilities"
             raise UserError(what, where=self.where) from None
         if finish not in ("stop", "length"):
-            raise Unreached(t("the response ended by {finish}", finish))
+            raise RequestFailed(t("the response ended by {finish}", finish))
         if not (consistent and np.isfinite(logps).all()):
             what = "a response's token ids and log-probabilities do not fit each other or what was asked for"
             raise UserError(what, where=self.where)
@@ -326,11 +329,11 @@ class Service:
         """Call the sleep or wake-up endpoint. Raises UserError if the server refuses."""
         try:
             status, answer = self.caller.ask(path, {}, timeout=self.config.timeout)
-            reason = "" if status == 200 else t("status {status}: {answer}", status, message(answer))
-        except Unreached as error:
+            reason = "" if status == 200 else t("status {status}: {answer}", status, extract_error_message(answer))
+        except RequestFailed as error:
             reason = str(error)
         if reason:
-            fix = t("Give vLLM a GPU of its own with `vllm.urls` or `cluster.samplers`. {kept}", KEPT)
+            fix = t("Give vLLM a GPU of its own with `vllm.urls` or `cluster.samplers`. {kept}", RESUME_HINT)
             raise UserError(
                 t("the vLLM server does not share the GPU's memory: {path} gives {reason}", path, reason),
                 where=self.where,
@@ -364,7 +367,7 @@ class Service:
     def receive(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
         """Send weights with Hugging Face names over NCCL or CUDA IPC. No request may be in flight."""
         self.ready()
-        transfer_class = WithinGpu if self.config.weights == "ipc" else Transfer
+        transfer_class = IpcWeightSender if self.config.weights == "ipc" else NcclWeightSender
         self._transfer = self._transfer or transfer_class(self.caller, self.where, self.config.timeout)
         self._transfer.send(parts, dtype)
         reason = self._reset_caches()
@@ -372,7 +375,7 @@ class Service:
             raise UserError(
                 t("the vLLM server keeps what it computed with the old weights ({reason})", reason),
                 where=self.where,
-                fix=KEPT,
+                fix=RESUME_HINT,
             )
         self._weights_replaced = True
 
@@ -382,16 +385,16 @@ class Service:
         Retries, because vLLM refuses while it still holds the cache blocks of a response that has just finished.
         """
         reason = ""
-        for attempt in range(RESETS):
+        for attempt in range(MAX_CACHE_RESETS):
             time.sleep(0.05 * 2**attempt if attempt else 0)
             try:
                 status, answer = self.caller.ask("/reset_prefix_cache", {}, timeout=self.config.timeout)
-            except Unreached as error:
+            except RequestFailed as error:
                 return str(error)
             if status == 200 and isinstance(answer, dict) and answer.get("success") is True:
                 self.caller.ask("/reset_encoder_cache", {}, timeout=self.config.timeout)
                 return ""
-            reason = t("status {status}: {answer}", status, message(answer))
+            reason = t("status {status}: {answer}", status, extract_error_message(answer))
             if status != 200:
                 break
         return reason
@@ -403,10 +406,10 @@ class Service:
             body = {"method": "reload_weights", "kwargs": {"weights_path": model}}
         try:
             status, answer = self.caller.ask("/collective_rpc", body, timeout=self.config.timeout)
-        except Unreached as error:
+        except RequestFailed as error:
             return str(error)
         if status != 200:
-            return t("status {status}: {answer}", status, message(answer))
+            return t("status {status}: {answer}", status, extract_error_message(answer))
         return self._reset_caches()
 
 

@@ -18,29 +18,29 @@ from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
-from preftune.data.packing.calls import require_readable_calls
-from preftune.data.packing.chat import PROMPT_END, ChatTokenizer
+from preftune.data.packing.calls import require_parsable_tool_calls
+from preftune.data.packing.chat import DECODE_CONTEXT_TOKENS, ChatTokenizer
 from preftune.data.packing.template import Tools
-from preftune.data.packing.thoughts import opened_by
+from preftune.data.packing.thoughts import trailing_opening_tag
 from preftune.data.records import Message
-from preftune.errors import UserError, user_error
-from preftune.models.load import load_tokenizer, locate
+from preftune.errors import UserError, as_user_error
+from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.runs.device import compute_dtype, find_device
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling, stop_text_at
-from preftune.text import whole_letters
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams, find_stop_string
+from preftune.text import strip_partial_character
 
-IDLE = 300.0
+IDLE_SECONDS = 300.0
 """Seconds without a request after which a model is unloaded, and after which the process exits."""
-UNLIMITED = 2**20
+UNLIMITED_TOKENS = 2**20
 """`max_new_tokens` of an answer that may fill the model's context."""
-_SETTINGS = {setting.name for setting in fields(Sampling)}
+_SAMPLING_FIELDS = {setting.name for setting in fields(SamplingParams)}
 
 
 @dataclass(frozen=True)
-class TalkAnswer:
+class ChatReply:
     """The model's reply. `cut` is True if it was truncated before the model finished."""
 
     text: str
@@ -49,18 +49,18 @@ class TalkAnswer:
     tokens: int
 
 
-def answer(
+def stream_reply(
     policy: LanguageModel,
     tokenizer: ChatTokenizer,
     prompt: Sequence[Message] | str,
-    sampling: Sampling,
+    sampling: SamplingParams,
     seed: int,
     write: Callable[[str], None],
     *,
     tools: Tools = (),
     number: int = 0,
     should_stop: Callable[[], bool] = lambda: False,
-) -> TalkAnswer:
+) -> ChatReply:
     """Generate a reply to a conversation, or the continuation of a text, and stream it to `write` in pieces.
 
     Each `number` gives an independent sample. If the chat template opens a reasoning block in the prompt, the reply
@@ -68,8 +68,8 @@ def answer(
     """
     continues = isinstance(prompt, str)
     encoded = _encode_prompt(tokenizer, prompt, tools)
-    tail = encoded[-PROMPT_END:]
-    opening = "" if continues else opened_by(tokenizer.decode(tail, special=True))
+    tail = encoded[-DECODE_CONTEXT_TOKENS:]
+    opening = "" if continues else trailing_opening_tag(tokenizer.decode(tail, special=True))
     tail_text = tokenizer.decode(tail)
 
     def decode(ids: Sequence[int]) -> str:
@@ -79,7 +79,7 @@ def answer(
         return tokenizer.decode([*tail, *ids])[len(tail_text) :]
 
     rope_limit = policy.backbone.same_rope_up_to or 0
-    if sampling.max_new_tokens == UNLIMITED and len(encoded) < rope_limit:
+    if sampling.max_new_tokens == UNLIMITED_TOKENS and len(encoded) < rope_limit:
         # A longer reply would switch the RoPE frequencies, and so change how the prompt is encoded.
         sampling = replace(sampling, max_new_tokens=rope_limit - len(encoded))
     ids: list[int] = []
@@ -90,7 +90,7 @@ def answer(
         nonlocal written
         ids.append(token)
         text = decode(ids)
-        end = stop_text_at(text, sampling.stop)
+        end = find_stop_string(text, sampling.stop)
         if end is None:
             end = len(text) - longest_stop + 1  # hold back what may be the start of a stop string
         # The next token may complete a character or remove trailing whitespace.
@@ -101,33 +101,33 @@ def answer(
             write(text[len(written) :])
             written = text
 
-    engine = Engine(policy, tokenizer.turn_ends, decode, on_token=on_token)
+    engine = LocalEngine(policy, tokenizer.turn_ends, decode, on_token=on_token)
     samples = [*engine.generate([encoded], [[number]], sampling, seed, should_stop=should_stop)]
     if not samples:
-        return TalkAnswer(written, True, len(encoded), len(ids))
+        return ChatReply(written, True, len(encoded), len(ids))
     [sample] = samples
-    text = whole_letters(decode(sample.ids)[: sample.text_end])
+    text = strip_partial_character(decode(sample.ids)[: sample.text_end])
     if not continues:
         text = opening + text.strip()
     if text.startswith(written):
         write(text[len(written) :])
-    return TalkAnswer(text, sample.finish == "length", len(encoded), len(sample.ids))
+    return ChatReply(text, sample.finish == "length", len(encoded), len(sample.ids))
 
 
 def _encode_prompt(tokenizer: ChatTokenizer, prompt: Sequence[Message] | str, tools: Tools) -> Sequence[int]:
     if tools:
-        require_readable_calls(tokenizer.template, tools)
+        require_parsable_tool_calls(tokenizer.template, tools)
     if isinstance(prompt, str):
         return tokenizer.encode_text(prompt)
     return tokenizer.encode_prompt(tuple(prompt), tools)
 
 
-def open_model(model: str) -> tuple[LanguageModel, ChatTokenizer]:
+def load_chat_model(model: str) -> tuple[LanguageModel, ChatTokenizer]:
     """Load a chat model and its tokenizer.
 
     If the chat template has no system role, the system prompt is prepended to the first user message.
     """
-    source = locate(model)
+    source = locate_model(model)
     device = find_device()
     tokenizer = load_tokenizer(source)
     tokenizer.join_system()
@@ -135,7 +135,7 @@ def open_model(model: str) -> tuple[LanguageModel, ChatTokenizer]:
 
 
 @dataclass
-class _OpenModel:
+class _LoadedModel:
     policy: LanguageModel
     tokenizer: ChatTokenizer
     last_used: float
@@ -154,8 +154,8 @@ def main() -> None:
             output.write(json.dumps(content) + "\n")
             output.flush()
 
-        models: dict[str, _OpenModel] = {}
-        while _has_input(IDLE):
+        models: dict[str, _LoadedModel] = {}
+        while _has_input(IDLE_SECONDS):
             line = requests.readline()
             if not line:
                 return
@@ -164,15 +164,15 @@ def main() -> None:
             request = json.loads(line)
             notify = send if "prompt" in request else _discard
             try:
-                model = _opened(models, request["model"], notify)
+                model = _get_or_load_model(models, request["model"], notify)
                 if "prompt" in request:
-                    _answer(request, model, send)
+                    _handle_request(request, model, send)
             except BrokenPipeError:  # the client is gone
                 os._exit(0)
             except UserError as error:
                 notify(error=str(error))
             except Exception as error:
-                notify(error=str(user_error(error) or f"{type(error).__name__}: {error}"))
+                notify(error=str(as_user_error(error) or f"{type(error).__name__}: {error}"))
                 return  # this process may be out of memory
 
 
@@ -185,20 +185,20 @@ def _discard(**content: Any) -> None:
     """Drop a message about a load-only request, for which no client is waiting."""
 
 
-def _opened(models: dict[str, _OpenModel], name: str, send: Callable[..., None]) -> _OpenModel:
+def _get_or_load_model(models: dict[str, _LoadedModel], name: str, send: Callable[..., None]) -> _LoadedModel:
     """Return the named model, loading it if needed, and unload idle models."""
     now = time.monotonic()
-    idle_names = [other for other, model in models.items() if now - model.last_used > IDLE]
+    idle_names = [other for other, model in models.items() if now - model.last_used > IDLE_SECONDS]
     for other in idle_names:
         del models[other]
     if name not in models:
         send(waiting="load")
-        models[name] = _OpenModel(*open_model(name), now)
+        models[name] = _LoadedModel(*load_chat_model(name), now)
     models[name].last_used = now
     return models[name]
 
 
-def _answer(request: dict[str, Any], model: _OpenModel, send: Callable[..., None]) -> None:
+def _handle_request(request: dict[str, Any], model: _LoadedModel, send: Callable[..., None]) -> None:
     so_far = ""
 
     def write(piece: str) -> None:
@@ -211,10 +211,10 @@ def _answer(request: dict[str, Any], model: _OpenModel, send: Callable[..., None
     prompt = request["prompt"]
     if not isinstance(prompt, str):
         prompt = [Message(turn.pop("role"), turn.pop("content"), turn) for turn in prompt]
-    settings = {"max_new_tokens": UNLIMITED} | {key: request[key] for key in _SETTINGS & request.keys()}
-    sampling = Sampling(**settings | {"stop": tuple(request.get("stop", ()))})
+    settings = {"max_new_tokens": UNLIMITED_TOKENS} | {key: request[key] for key in _SAMPLING_FIELDS & request.keys()}
+    sampling = SamplingParams(**settings | {"stop": tuple(request.get("stop", ()))})
     options = {"tools": request.get("tools", ()), "number": request.get("number", 0)}
-    reply = answer(
+    reply = stream_reply(
         model.policy,
         model.tokenizer,
         prompt,

@@ -19,9 +19,9 @@ from torch.multiprocessing.reductions import reduce_tensor
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.http import Caller, Unreached, message
+from preftune.runs.http import HttpClient, RequestFailed, extract_error_message
 
-FIX = (
+NCCL_SETUP_HINT = (
     """Start it with VLLM_SERVER_DEV_MODE=1 and --weight-transfer-config '{"backend": "nccl"}', """
     "or set rollout.vllm.weights to folder."
 )
@@ -37,7 +37,7 @@ class NcclGroup:
         self._store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         self._group: Any = dist.ProcessGroupNCCL(self._store, 0, size, dist.ProcessGroupNCCL.Options())
 
-    def invitation(self) -> dict[str, Any]:
+    def get_join_info(self) -> dict[str, Any]:
         """Return the NCCL id that the other ranks need to join. Blocks until `join` has started."""
         reader = dist.TCPStore("127.0.0.1", self._store.port, is_master=False)
         return {"nccl_unique_id_b64": base64.b64encode(reader.get("0")).decode()}  # PyTorch keeps the group's id there
@@ -56,12 +56,12 @@ class NcclGroup:
         self._group.broadcast([tensor.to(self._device).contiguous()], options).wait()
 
 
-class Transfer:
+class NcclWeightSender:
     """Sends weights over NCCL to the server behind `caller`. `where` names the server in errors."""
 
-    fix = FIX
+    fix = NCCL_SETUP_HINT
 
-    def __init__(self, caller: Caller, where: str, timeout: float) -> None:
+    def __init__(self, caller: HttpClient, where: str, timeout: float) -> None:
         self._caller = caller
         self._where = where
         self._timeout = timeout
@@ -73,7 +73,7 @@ class Transfer:
         self._group = NcclGroup(size)
 
         def make_body() -> dict[str, Any]:
-            return {"init_info": {**self._group.invitation(), "rank_offset": 1, "world_size": size, "packed": False}}
+            return {"init_info": {**self._group.get_join_info(), "rank_offset": 1, "world_size": size, "packed": False}}
 
         self._request_with_collective("/init_weight_transfer_engine", make_body, self._group.join)
 
@@ -93,7 +93,7 @@ class Transfer:
                 self._group.broadcast(tensor.detach().to(dtype))
 
         self._request_with_collective(
-            "/update_weights", lambda: {"update_info": _described(tensors, dtypes)}, broadcast
+            "/update_weights", lambda: {"update_info": _describe_tensors(tensors, dtypes)}, broadcast
         )
 
     def _request_with_collective(
@@ -122,20 +122,20 @@ class Transfer:
     def _request(self, path: str, body: Mapping[str, Any] | None = None) -> Any:
         try:
             status, answer = self._caller.ask(path, body, timeout=self._timeout)
-        except Unreached as error:
+        except RequestFailed as error:
             raise UserError(t("the server does not take new weights: {error}", error), where=self._where) from None
         if status != 200:
             what = t(
                 "the server does not take new weights (status {status} to {path}: {answer})",
                 status,
                 path,
-                message(answer),
+                extract_error_message(answer),
             )
             raise UserError(what, where=self._where, fix=self.fix)
         return answer
 
 
-class WithinGpu(Transfer):
+class IpcWeightSender(NcclWeightSender):
     """Sends weights part by part, through a CUDA IPC buffer, to a server that we started on the trainer's GPU."""
 
     fix = "Set rollout.vllm.weights to folder."
@@ -153,7 +153,7 @@ class WithinGpu(Transfer):
     def _send_part(self, tensors: Mapping[str, Tensor], dtypes: Sequence[torch.dtype]) -> None:
         sizes = [tensor.numel() * dtype.itemsize for tensor, dtype in zip(tensors.values(), dtypes, strict=True)]
         if max(sizes) > len(self._shared[0]):
-            self._shared = shared_memory(max(sizes))
+            self._shared = allocate_ipc_buffer(max(sizes))
         buffer, key = self._shared
         staged: dict[str, Tensor] = {}
         offset = 0
@@ -170,11 +170,11 @@ class WithinGpu(Transfer):
         """Block until the server has copied the staged tensors out of the buffer."""
         if torch.cuda.is_available():
             torch.cuda.synchronize()
-        described = _described(staged, [tensor.dtype for tensor in staged.values()])
+        described = _describe_tensors(staged, [tensor.dtype for tensor in staged.values()])
         self._request("/collective_rpc", {"method": "preftune_take", "kwargs": {"key": key, "described": described}})
 
 
-def shared_memory(size: int) -> tuple[Tensor, dict[str, Any]]:
+def allocate_ipc_buffer(size: int) -> tuple[Tensor, dict[str, Any]]:
     """Allocate `size` bytes on this GPU, and return them with the CUDA IPC handle that another process can open."""
     settings = os.environ.get("PYTORCH_ALLOC_CONF", os.environ.get("PYTORCH_CUDA_ALLOC_CONF", ""))
     # Opening an expandable segment from another process needs ptrace permission.
@@ -188,7 +188,7 @@ def shared_memory(size: int) -> tuple[Tensor, dict[str, Any]]:
     return buffer, {"gpu": str(torch.cuda.get_device_properties(buffer.device).uuid), "size": size, "shared": encoded}
 
 
-def _described(tensors: Mapping[str, Tensor], dtypes: Sequence[torch.dtype]) -> dict[str, Any]:
+def _describe_tensors(tensors: Mapping[str, Tensor], dtypes: Sequence[torch.dtype]) -> dict[str, Any]:
     return {
         "names": [*tensors],
         "dtype_names": [str(dtype).removeprefix("torch.") for dtype in dtypes],

@@ -18,25 +18,25 @@ from typing import Self
 import numpy as np
 import torch
 
-from preftune.config.rollout import VllmConfig, vllm_refuses
-from preftune.data.images import for_api
+from preftune.config.rollout import VllmConfig, check_vllm_temperature
+from preftune.data.images import to_openai_content
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.images import images_of
+from preftune.data.packing.images import get_prompt_images
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.models.policy import LanguageModel
-from preftune.models.save import plain_parts, save_model
-from preftune.runs.durable import explained
-from preftune.sampling.agreement import PROBE, Agreement, ServedWeights, response_logps
-from preftune.sampling.samples import Numbers, Prompts, Sample, numbers_of
-from preftune.sampling.sampling import Sampling, stop_text_at
-from preftune.sampling.service import Service
+from preftune.models.save import iter_merged_layer_weights, save_model
+from preftune.runs.durable import explain_io_errors
+from preftune.sampling.agreement import PROBE_TEXT, LogpAgreement, WeightSyncChecker, compute_response_logps
+from preftune.sampling.samples import PromptIds, ResponseRequest, Sample, resolve_response_indices
+from preftune.sampling.sampling import SamplingParams, find_stop_string
+from preftune.sampling.service import VllmClient
 
-KEPT = 32
+MAX_KEPT_SAMPLES = 32
 """Number of samples kept to compare their log-probabilities with the trainer's."""
 
 
-class VllmServer:
+class VllmSampler:
     """Samples responses from `model`, a plain Hugging Face folder or a Hub id, with compute type `compute`.
 
     `turn_ends` are the end-of-turn token ids; stop strings need `decode`. With `config.addresses`, one or more external
@@ -60,9 +60,9 @@ class VllmServer:
         self.decode = decode
         self.compute = compute
         dtype = str(compute).removeprefix("torch.")
-        self.services = [Service(config, url, model, dtype, cache_bytes, say) for url in config.addresses or (None,)]
+        self.services = [VllmClient(config, url, model, dtype, cache_bytes, say) for url in config.addresses or (None,)]
         self.seen: list[tuple[Sequence[int], Sample]] = []
-        self._weights = [ServedWeights(compute) for _ in self.services]
+        self._weights = [WeightSyncChecker(compute) for _ in self.services]
         self._written: Path | None = None
 
     def __enter__(self) -> Self:
@@ -81,13 +81,13 @@ class VllmServer:
             self.close()
             raise
 
-    def start_with(self, model: LanguageModel, tokenizer: ChatTokenizer, scratch: Path) -> Agreement:
+    def start_with(self, model: LanguageModel, tokenizer: ChatTokenizer, scratch: Path) -> LogpAgreement:
         """Save the model to a folder in `scratch`, start the server from it, and verify the served weights."""
         folder = str(self.write(model, tokenizer, scratch).resolve())
         for service in self.services:
             service.model = folder
         self.start()
-        return self.prove(model, tokenizer)
+        return self.verify_weights(model, tokenizer)
 
     def close(self) -> None:
         """Stop the server unless it is external."""
@@ -98,9 +98,9 @@ class VllmServer:
 
     def generate(
         self,
-        prompts: Prompts,
-        n: Numbers,
-        sampling: Sampling,
+        prompts: PromptIds,
+        n: ResponseRequest,
+        sampling: SamplingParams,
         seed: int = 0,
         *,
         should_stop: Callable[[], bool] = lambda: False,
@@ -110,7 +110,7 @@ class VllmServer:
         With both top-p and min-p, vLLM applies min-p first. Raises UserError for invalid prompts or settings, including
         a temperature that vLLM would change.
         """
-        requested = numbers_of(prompts, n)
+        requested = resolve_response_indices(prompts, n)
         if not all([service.ready(should_stop) for service in self.services]):
             return
         self._validate_request(prompts, requested, sampling)
@@ -131,22 +131,24 @@ class VllmServer:
                     continue
                 remaining -= 1
                 assert sample is not None
-                if len(self.seen) < KEPT:
+                if len(self.seen) < MAX_KEPT_SAMPLES:
                     self.seen.append((prompts[sample.prompt], sample))
                 yield sample
         finally:
             leaving.set()
             threads.shutdown(cancel_futures=True)
 
-    def _validate_request(self, prompts: Prompts, requested: Sequence[Sequence[int]], sampling: Sampling) -> None:
+    def _validate_request(
+        self, prompts: PromptIds, requested: Sequence[Sequence[int]], sampling: SamplingParams
+    ) -> None:
         if sampling.stop and self.decode is None:
             raise ValueError("stop texts need a `decode`")
-        require_temperature(sampling.temperature)
+        validate_temperature(sampling.temperature)
         raw_service = next((service for service in self.services if not service.processed), None)
-        if not _plain(sampling) and raw_service is not None:
+        if not _reports_model_logps(sampling) and raw_service is not None:
             what = "this server tells no log-probabilities of the distribution that it draws from"
             raise UserError(what, where=raw_service.where, fix="Start it with --logprobs-mode processed_logprobs.")
-        if not _plain(sampling) and any(map(images_of, prompts)):
+        if not _reports_model_logps(sampling) and any(map(get_prompt_images, prompts)):
             what = "vLLM does not tell the policy's own log-probabilities of responses to images at these settings"
             raise UserError(
                 what,
@@ -171,17 +173,17 @@ class VllmServer:
         """Context window in tokens (prompt plus response)."""
         return min(service.window for service in self.services)
 
-    def _token_budget(self, prompt: Sequence[int], sampling: Sampling) -> int:
+    def _token_budget(self, prompt: Sequence[int], sampling: SamplingParams) -> int:
         """Return the maximum response length. One position is reserved for scoring the response afterwards."""
         return min(sampling.max_new_tokens, self.window - len(prompt) - 1)
 
     def _sample(
         self,
-        service: Service,
+        service: VllmClient,
         index: int,
         number: int,
         prompt: Sequence[int],
-        sampling: Sampling,
+        sampling: SamplingParams,
         seed: int,
         leaving: threading.Event,
     ) -> Sample | None:
@@ -189,15 +191,15 @@ class VllmServer:
         request = {
             "prompt": list(prompt),
             "max_tokens": self._token_budget(prompt, sampling),
-            "seed": request_seed(seed, prompt, number),
+            "seed": derive_request_seed(seed, prompt, number),
             "temperature": sampling.temperature,
             "repetition_penalty": sampling.repetition_penalty,
             "stop": list(sampling.stop),
         }
         greedy = sampling.temperature == 0
-        images = images_of(prompt)
+        images = get_prompt_images(prompt)
         if images:
-            request["messages"] = [{"role": turn.role, "content": for_api(turn)} for turn in images.turns]
+            request["messages"] = [{"role": turn.role, "content": to_openai_content(turn)} for turn in images.turns]
         if not greedy:
             request |= {"top_p": sampling.top_p, "top_k": sampling.top_k, "min_p": sampling.min_p}
         choice = service.complete(request, leaving, self.turn_ends)
@@ -206,13 +208,13 @@ class VllmServer:
         ids = tuple(choice["token_ids"])
         finish = choice["finish_reason"]
         sampling_logp = np.array(choice["logprobs"]["token_logprobs"], float)
-        logp = sampling_logp if _plain(sampling) else service.score(prompt, ids, leaving)
+        logp = sampling_logp if _reports_model_logps(sampling) else service.score(prompt, ids, leaving)
         if logp is None:
             return None
         text_end = None
         if sampling.stop and ids[-1] not in self.turn_ends and finish == "stop":
             assert self.decode is not None
-            text_end = stop_text_at(self.decode(ids), sampling.stop)
+            text_end = find_stop_string(self.decode(ids), sampling.stop)
         if greedy:
             sampling_logp = np.zeros(len(ids))
         return Sample(index, number, ids, finish, logp, sampling_logp, text_end)
@@ -236,7 +238,7 @@ class VllmServer:
         for service in self.services:
             service.serve(folder)
 
-    def push(self, model: LanguageModel, tokenizer: ChatTokenizer, scratch: Path | None = None) -> Agreement:
+    def push(self, model: LanguageModel, tokenizer: ChatTokenizer, scratch: Path | None = None) -> LogpAgreement:
         """Sync the model's weights to the servers, from the GPU or through a folder in `scratch`, and verify them.
 
         Returns the agreement on the probe text. If a server that was started here fails the check, it is restarted from
@@ -244,10 +246,10 @@ class VllmServer:
         """
         if self.config.weights in ("nccl", "ipc"):
             for service in self.services:
-                service.receive(plain_parts(model.hf, self.compute), self.compute)
+                service.receive(iter_merged_layer_weights(model.hf, self.compute), self.compute)
                 if scratch is not None and service.child is not None:
                     service.write = lambda: str(self.write(model, tokenizer, scratch).resolve())
-            return self.prove(model, tokenizer)
+            return self.verify_weights(model, tokenizer)
         child = self.services[0].child
         if scratch is not None:
             folder = self.write(model, tokenizer, scratch)
@@ -257,7 +259,7 @@ class VllmServer:
             raise ValueError("a server that runs already needs a `scratch` folder that it can read too")
         self.serve(str(folder.resolve()))
         try:
-            result = self.prove(model, tokenizer)
+            result = self.verify_weights(model, tokenizer)
         except UserError as error:
             service = self.services[0]
             if child is None or not service.reloads:
@@ -265,7 +267,7 @@ class VllmServer:
             service.reloads = False
             service.say(t("{what}; it is started again for them", error.what))
             self.serve(str(folder.resolve()))
-            result = self.prove(model, tokenizer)
+            result = self.verify_weights(model, tokenizer)
         return result
 
     def use_files(self) -> None:
@@ -281,12 +283,12 @@ class VllmServer:
         if self._written is not None:
             # The server has already loaded them, and after a crash it restarts from the new folder.
             shutil.rmtree(self._written)
-        with explained("writing the weights for vLLM", folder):
+        with explain_io_errors("writing the weights for vLLM", folder):
             save_model(model, tokenizer, folder, served=self.compute)
         self._written = folder
         return folder
 
-    def prove(self, model: LanguageModel, tokenizer: ChatTokenizer) -> Agreement:
+    def verify_weights(self, model: LanguageModel, tokenizer: ChatTokenizer) -> LogpAgreement:
         """Verify the served weights on the probe text, and return the worst server's agreement with `model`.
 
         Raises UserError if a server has other weights. The model runs in fp32: in bf16, a negligible step changes its
@@ -294,10 +296,10 @@ class VllmServer:
         """
         for service in self.services:
             service.ready()
-        first, *rest = tokenizer.encode_prompt(PROBE)
+        first, *rest = tokenizer.encode_prompt(PROBE_TEXT)
         rest = rest[: self.window - 2]
-        with model.backbone.unrounded():
-            (trainer_logps,) = response_logps(model, [[first]], [rest])
+        with model.backbone.compute_in_fp32():
+            (trainer_logps,) = compute_response_logps(model, [[first]], [rest])
         results = []
         for service, checker in zip(self.services, self._weights, strict=True):
             served = service.score([first], rest)
@@ -306,21 +308,21 @@ class VllmServer:
         return max(results, key=lambda result: result.mean)
 
 
-def require_temperature(temperature: float) -> None:
+def validate_temperature(temperature: float) -> None:
     """Raise UserError for a temperature at which vLLM does not sample."""
-    reason = vllm_refuses(temperature)
+    reason = check_vllm_temperature(temperature)
     if reason:
         fix = "Use 0 for greedy decoding." if temperature < 1 else "Lower it."
         raise UserError(reason, where="temperature", fix=fix)
 
 
-def request_seed(seed: int, prompt: Sequence[int], number: int) -> int:
+def derive_request_seed(seed: int, prompt: Sequence[int], number: int) -> int:
     """Return the seed (below 2**63) of response `number` to `prompt` (token ids). It depends on nothing else."""
     key = np.array([seed, number, *prompt], dtype=np.uint64).tobytes()
     return int.from_bytes(hashlib.blake2b(key, digest_size=8).digest(), "little") >> 1
 
 
-def _plain(sampling: Sampling) -> bool:
+def _reports_model_logps(sampling: SamplingParams) -> bool:
     """Return whether the log-probabilities that vLLM reports for sampled tokens are those of the raw model."""
     reshaped = sampling.temperature != 0 and (sampling.temperature != 1 or sampling.truncates)
     return not reshaped and sampling.repetition_penalty == 1

@@ -16,11 +16,11 @@ class Reload:
     def preftune_reload(self: Any, folder: str) -> None:
         """Load the weights in `folder`."""
         self.reload_weights(weights_path=folder)
-        lay_out(self.model_runner.get_model())
+        repack_cpu_weights(self.model_runner.get_model())
 
     def preftune_take(self: Any, key: dict[str, Any], described: dict[str, Any]) -> None:
         """Load weights from a CUDA IPC buffer of the trainer. vLLM's API for this changes too often to rely on."""
-        self.model_runner.get_model().load_weights(cut(shared_tensor(key, self.device.index), **described))
+        self.model_runner.get_model().load_weights(split_weights(shared_tensor(key, self.device.index), **described))
         if torch.cuda.is_available():
             torch.cuda.synchronize()
 
@@ -34,7 +34,7 @@ def shared_tensor(key: dict[str, Any], device: int | None) -> torch.Tensor:
     )
 
 
-def cut(
+def split_weights(
     memory: torch.Tensor, names: list[str], dtype_names: list[str], shapes: list[list[int]]
 ) -> list[tuple[str, torch.Tensor]]:
     """Split a byte buffer into named weights. Each is a copy, as vLLM may hold it until its layer is complete."""
@@ -48,7 +48,7 @@ def cut(
     return weights
 
 
-def lay_out(model: Any) -> None:
+def repack_cpu_weights(model: Any) -> None:
     """Rebuild the packed CPU copies of weights. vLLM 0.32 does not refresh that of a tied LM head on reload."""
     for module in model.modules():
         method = getattr(module, "quant_method", None)

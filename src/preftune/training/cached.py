@@ -15,20 +15,20 @@ from safetensors.torch import load_file, save
 from torch import Tensor
 
 from preftune.data.dataset import Dataset
-from preftune.data.packing.batch import Batch, collate, process_microbatches
+from preftune.data.packing.batch import Batch, collate, plan_rank_microbatches
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.models import load
 from preftune.models.policy import RewardModel
 from preftune.runs.distributed import Processes
-from preftune.runs.durable import explained, replace_file
+from preftune.runs.durable import explain_io_errors, write_atomically
 from preftune.runs.progress import meter
-from preftune.training.setup import Setup
+from preftune.training.setup import OfflineSetup
 
-UNLIMITED = 2**62
+UNLIMITED_TOKENS = 2**62
 """Micro-batch token budget when no language model runs in the step."""
 
 
-def cache_reference(setup: Setup, folder: Path, console: Console) -> None:
+def cache_reference_logprobs(setup: OfflineSetup, folder: Path, console: Console) -> None:
     """Precompute the reference log-probabilities of all records, and free the reference model.
 
     Records are packed differently than in training, so the values equal those of a live reference up to rounding.
@@ -37,7 +37,7 @@ def cache_reference(setup: Setup, folder: Path, console: Console) -> None:
     config = setup.config
     reference = learner.reference
     assert reference is not None
-    model = load.fingerprint(load.locate(config.reference)) if config.reference else setup.model_hash
+    model = load.hash_model_files(load.locate_model(config.reference)) if config.reference else setup.model_hash
 
     def logprobs(batch: Batch) -> Tensor:
         token_logprobs = reference(batch.to(setup.world.device)).cpu()
@@ -49,11 +49,11 @@ def cache_reference(setup: Setup, folder: Path, console: Console) -> None:
     def attach(record: TokenizedRecord, rows: Sequence[np.ndarray]) -> TokenizedRecord:
         return replace(record, reference_logprobs=np.concatenate(rows))
 
-    _cache(setup, folder, console, ("reference", "reference log-probs"), model, logprobs, sizes, attach)
+    _attach_cached(setup, folder, console, ("reference", "reference log-probs"), model, logprobs, sizes, attach)
     learner.reference = None
 
 
-def cache_features(setup: Setup, folder: Path, console: Console) -> None:
+def cache_features(setup: OfflineSetup, folder: Path, console: Console) -> None:
     """Precompute the hidden states that a frozen model's score head reads, so that a step is a linear model's."""
     learner = setup.learner
     every_token = setup.loss.token_scores
@@ -72,12 +72,12 @@ def cache_features(setup: Setup, folder: Path, console: Console) -> None:
     def attach(record: TokenizedRecord, rows: Sequence[np.ndarray]) -> TokenizedRecord:
         return replace(record, features=tuple(rows))
 
-    _cache(setup, folder, console, ("features", "features"), setup.model_hash, features, sizes, attach)
-    learner.tokens_per_microbatch = UNLIMITED
+    _attach_cached(setup, folder, console, ("features", "features"), setup.model_hash, features, sizes, attach)
+    learner.tokens_per_microbatch = UNLIMITED_TOKENS
 
 
-def _cache(
-    setup: Setup,
+def _attach_cached(
+    setup: OfflineSetup,
     folder: Path,
     console: Console,
     names: tuple[str, str],
@@ -96,12 +96,14 @@ def _cache(
 
     def with_cached_rows(data: Dataset) -> Dataset:
         records = data.tokenized
-        file = folder / f"{file_name}-{cache_key(records, model, setup.compute)}.safetensors"
+        file = folder / f"{file_name}-{compute_cache_key(records, model, setup.compute)}.safetensors"
         response_sizes = [sizes(record) for record in records]
         record_sizes = list(map(sum, response_sizes))
         if world.share(not file.exists()):
             with meter(console, label, len(records)) as progress_bar:
-                for done in _write(records, record_sizes, compute, file, setup.config.tokens_per_microbatch, world):
+                for done in _compute_and_write(
+                    records, record_sizes, compute, file, setup.config.tokens_per_microbatch, world
+                ):
                     progress_bar.at(done * world.batches[0])
         (rows,) = world.share([tensor.numpy() for tensor in load_file(file).values()] if world.first else None)
         if len(rows) != sum(record_sizes):
@@ -119,7 +121,7 @@ def _cache(
 
 
 @torch.no_grad()
-def _write(
+def _compute_and_write(
     records: Sequence[TokenizedRecord],
     sizes: Sequence[int],
     compute: Callable[[Batch], Tensor],
@@ -129,19 +131,19 @@ def _write(
 ) -> Iterator[int]:
     """Compute the rows of all records and write them to `file`, yielding how many records this process has done."""
     values: dict[int, Any] = {}
-    for part, _ in process_microbatches(records, budget, *world.batches):
+    for part, _ in plan_rank_microbatches(records, budget, *world.batches):
         rows = compute(replace(collate([records[i] for i in part]), sequence=world.sequence))
         values |= zip(part, rows.split([sizes[i] for i in part]), strict=True)
         yield len(values)
     for others in world.gather(values):
         values = others | values
     if world.first:
-        with explained("writing what is computed once", file):
+        with explain_io_errors("writing what is computed once", file):
             file.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(file, save({"rows": torch.cat([values[i] for i in range(len(records))])}))
+            write_atomically(file, save({"rows": torch.cat([values[i] for i in range(len(records))])}))
 
 
-def cache_key(records: Sequence[TokenizedRecord], model: str, precision: torch.dtype) -> str:
+def compute_cache_key(records: Sequence[TokenizedRecord], model: str, precision: torch.dtype) -> str:
     """Hash the tokens, the model and the precision into the name of a cache file."""
     digest = hashlib.sha256(f"{model} {precision}".encode())
     for record in records:

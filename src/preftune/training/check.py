@@ -13,25 +13,25 @@ import torch
 from rich.console import Console
 from rich.text import Text
 
-from preftune.config.foreign import translate
+from preftune.config.foreign import translate_setting
 from preftune.config.run import RunConfig
-from preftune.config.schema import closest
-from preftune.data.packing.batch import microbatches
+from preftune.config.schema import find_closest
+from preftune.data.packing.batch import plan_microbatches
 from preftune.data.packing.chat import ChatTokenizer, split_turns
-from preftune.data.packing.tokenized_record import TokenizedRecord, assistant_turns
+from preftune.data.packing.tokenized_record import TokenizedRecord, split_assistant_turns
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.language import spoken, t
-from preftune.models.layout import TOLERANCE, layout_gap
-from preftune.training.optimizer import optimizer_for
-from preftune.training.setup import Setup
+from preftune.language import t, translate_for_terminal
+from preftune.models.layout import HIDDEN_STATE_TOLERANCE, measure_packed_state_error
+from preftune.training.optimizer import make_optimizer_from_config
+from preftune.training.setup import OfflineSetup
 
-FEW = 64
+QUICK_CHECK_RECORDS = 64
 """Number of records that the quick checks before a run inspect. `preftune check` inspects all."""
 
 
 @dataclass(frozen=True)
-class Line:
+class CheckResult:
     """The result of one check."""
 
     name: str
@@ -39,28 +39,28 @@ class Line:
     detail: str
 
 
-def checks(setup: Setup, *, everything: bool) -> Iterator[Line]:
+def run_checks(setup: OfflineSetup, *, everything: bool) -> Iterator[CheckResult]:
     """Yield check results in dependency order. The expensive checks run only with `everything`."""
     setup.learner.model.eval()  # an adapter's dropout would make every comparison fail
     tokenized = setup.train.tokenized
     records = tokenized
     if not everything:  # take whole examples, since one example can give several tokenized records
-        first_keys = {_record(record) for record in tokenized[:FEW]}
-        records = [record for record in tokenized if _record(record) in first_keys]
-    yield Line("records", bool(tokenized), setup.train.sentence())
-    yield _one_bos(setup, records)
+        first_keys = {_example_key(record) for record in tokenized[:QUICK_CHECK_RECORDS]}
+        records = [record for record in tokenized if _example_key(record) in first_keys]
+    yield CheckResult("records", bool(tokenized), setup.train.sentence())
+    yield _check_single_bos(setup, records)
     turns = records
     if setup.loss.token_scores:  # the loss mask covers only the ends of steps
         turns = [replace(record, loss_mask=None) for record in records]
-    yield _turn_ends(setup, turns)
-    yield _round_trip(setup, turns)
-    yield _loss_carried(records)
+    yield _check_eos(setup, turns)
+    yield _check_round_trip(setup, turns)
+    yield _check_loss_tokens(records)
     count = 8 if everything else 2
     shortest = sorted(tokenized, key=lambda record: record.tokens)[:count]
-    yield _layouts(setup, shortest)
-    yield _first_loss(setup, shortest)
+    yield _check_packing(setup, shortest)
+    yield _check_first_loss(setup, shortest)
     if everything:
-        yield _longest_fits(setup)
+        yield _check_longest_microbatch(setup)
 
 
 def require_metric(config: RunConfig, metrics: Collection[str]) -> None:
@@ -73,9 +73,9 @@ def require_metric(config: RunConfig, metrics: Collection[str]) -> None:
         name = config.best_metric
     if name is None or name in metrics:
         return
-    foreign = translate("metric_for_best_model", ["best_metric"])
-    translated = foreign.ours(name).get("best_metric") if foreign else None
-    suggestion = translated or closest(name, metrics)
+    foreign = translate_setting("metric_for_best_model", ["best_metric"])
+    translated = foreign.to_our_settings(name).get("best_metric") if foreign else None
+    suggestion = translated or find_closest(name, metrics)
     if suggestion in metrics:
         fix = t("Did you mean {near}?", suggestion)
     else:
@@ -83,47 +83,49 @@ def require_metric(config: RunConfig, metrics: Collection[str]) -> None:
     raise UserError(t("evaluation gives no metric {name!r}", name), where=key, fix=fix)
 
 
-def _one_bos(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
+def _check_single_bos(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     bos = setup.tokenizer.bos_id
     if bos is None or bos in setup.tokenizer.turn_ends or not setup.tokenizer._adds_bos:
-        return Line("one BOS", True, "this tokenizer puts no BOS of its own before a text")
+        return CheckResult("one BOS", True, "this tokenizer puts no BOS of its own before a text")
     for record in tokenized:
         count = int((record.prompt == bos).sum()) + sum(int((r == bos).sum()) for r in record.responses)
         if count != 1 or record.prompt[0] != bos:
             detail = t("{where}: {n} BOS tokens, the first token is {token}", record.where, count, record.prompt[0])
-            return Line("one BOS", False, detail)
-    return Line("one BOS", True, t("exactly one, at position 0, in {n} records", len(tokenized)))
+            return CheckResult("one BOS", False, detail)
+    return CheckResult("one BOS", True, t("exactly one, at position 0, in {n} records", len(tokenized)))
 
 
-def _turn_ends(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
+def _check_eos(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     name = "EOS on finished responses"
     end = setup.tokenizer.turn_end
     for record in tokenized:
-        for ids, finished in assistant_turns(record):
+        for ids, finished in split_assistant_turns(record):
             # Some templates end tool calls with another special token.
             if finished and ids[-1] != end and ids[-1] not in setup.tokenizer.special:
-                return Line(name, False, t("{where}: a finished response does not end with {token}", record.where, end))
+                return CheckResult(
+                    name, False, t("{where}: a finished response does not end with {token}", record.where, end)
+                )
     text = setup.tokenizer.decode([end], special=True)
-    return Line(
+    return CheckResult(
         name, True, t("{token!r} ends every finished response and is trained on; a cut response has none", text)
     )
 
 
-def _round_trip(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
+def _check_round_trip(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     """Check that finished turns in the loss decode to the example's turns, in order, with none missing."""
     name = "responses survive tokenising"
     examples = {(example.id, example.where): example for example in setup.train.examples}
     checked = 0
     mismatched = []
     incomplete = []
-    for key, group in groupby(tokenized, key=_record):
+    for key, group in groupby(tokenized, key=_example_key):
         example = examples[key]
         parts = list(group)
-        turns = [turn for record in parts for turn in assistant_turns(record)]
+        turns = [turn for record in parts for turn in split_assistant_turns(record)]
         if not example.prompt:  # plain text: its first token carries no loss, and it may be split into chunks
             start = [token for token in parts[0].prompt if token not in setup.tokenizer.special]
             turns = [(np.concatenate([start, *(ids for ids, _ in turns)]).astype(int), turns[-1][1])]
-        history, responses = _written(setup, example)
+        history, responses = _expected_texts(setup, example)
         kept = len(turns) - len(history)
         if kept < min(1, len(responses)):
             incomplete.append(example.where)
@@ -141,21 +143,21 @@ def _round_trip(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
                 mismatched.append(example.where)
     if mismatched:
         detail = t("{n} responses decode to another text, for instance {where}", len(mismatched), mismatched[0])
-        return Line(name, False, detail)
+        return CheckResult(name, False, detail)
     if incomplete:
         detail = t(
             "{n} records lack a turn that should carry loss, for instance {where}", len(incomplete), incomplete[0]
         )
-        return Line(name, False, detail)
-    return Line(name, True, t("tokens decode to the response's own text in {n} finished responses", checked))
+        return CheckResult(name, False, detail)
+    return CheckResult(name, True, t("tokens decode to the response's own text in {n} finished responses", checked))
 
 
-def _record(record: TokenizedRecord) -> tuple[str, str]:
+def _example_key(record: TokenizedRecord) -> tuple[str, str]:
     """Return the key of the example that a tokenized record came from."""
     return record.id, record.where
 
 
-def _written(setup: Setup, example: Example) -> tuple[list[str], list[str]]:
+def _expected_texts(setup: OfflineSetup, example: Example) -> tuple[list[str], list[str]]:
     """Return the texts of the earlier turns that carry loss, and of the responses. Omit turns past max_length."""
 
     def texts(turn: Example) -> list[str]:
@@ -174,47 +176,47 @@ def _written(setup: Setup, example: Example) -> tuple[list[str], list[str]]:
     return history_texts, texts(last) if fits(last) else []
 
 
-def _loss_carried(tokenized: Sequence[TokenizedRecord]) -> Line:
+def _check_loss_tokens(tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     for record in tokenized:
         if record.response_tokens == 0:
-            return Line("every record carries loss", False, t("{where}: no token carries loss", record.where))
+            return CheckResult("every record carries loss", False, t("{where}: no token carries loss", record.where))
     tokens = sum(record.response_tokens for record in tokenized)
-    return Line("every record carries loss", True, t("{n:,} response tokens", tokens))
+    return CheckResult("every record carries loss", True, t("{n:,} response tokens", tokens))
 
 
-def _layouts(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
+def _check_packing(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     model = setup.learner.model
     if not model.backbone.packed:
-        return Line("packed = padded", True, "this model is read as padded rows; there is nothing to compare")
-    gap = layout_gap(model, tokenized)
+        return CheckResult("packed = padded", True, "this model is read as padded rows; there is nothing to compare")
+    gap = measure_packed_state_error(model, tokenized)
     detail = t("hidden states differ by {gap:.1e} on {n} real records", gap, len(tokenized))
-    return Line("packed = padded", gap < TOLERANCE[setup.compute], detail)
+    return CheckResult("packed = padded", gap < HIDDEN_STATE_TOLERANCE[setup.compute], detail)
 
 
-def _first_loss(setup: Setup, tokenized: Sequence[TokenizedRecord]) -> Line:
+def _check_first_loss(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     learner = setup.learner
     expected = setup.loss.first_loss(tokenized, setup.config.method)
     loss = learner.evaluate(list(tokenized))["loss"]
     if not math.isfinite(loss):
-        return Line(
+        return CheckResult(
             "first loss", False, t("{loss} on {n} records: the model's numbers are not finite", loss, len(tokenized))
         )
     if expected is None or setup.config.reference is not None:
-        return Line("first loss", True, t("{loss:.4f}, finite", loss))
+        return CheckResult("first loss", True, t("{loss:.4f}, finite", loss))
     cached = tokenized[0].reference_logprobs is not None and setup.compute != torch.float32
     tolerance = 1e-3 if cached else 1e-6
     passed = abs(loss - expected) < tolerance * max(1.0, abs(expected))
     agree = "{loss:.7f}, theory says {expected:.7f}: policy and reference agree"
     differ = "{loss:.7f}, theory says {expected:.7f}: policy and reference differ"
-    return Line("first loss", passed, t(agree if passed else differ, loss, expected))
+    return CheckResult("first loss", passed, t(agree if passed else differ, loss, expected))
 
 
-def _longest_fits(setup: Setup) -> Line:
+def _check_longest_microbatch(setup: OfflineSetup) -> CheckResult:
     learner = setup.learner
     ordered = sorted(setup.train.tokenized, key=lambda record: -record.tokens)[: setup.config.prompts_per_step]
-    part = [ordered[i] for i in microbatches(ordered, setup.config.tokens_per_microbatch)[0]]
+    part = [ordered[i] for i in plan_microbatches(ordered, setup.config.tokens_per_microbatch)[0]]
     try:
-        state = optimizer_for(setup.config, learner.parameters, learner.lr_scale)
+        state = make_optimizer_from_config(setup.config, learner.parameters, learner.lr_scale)
         learner.model.train()
         loss, _ = next(learner.losses(part, 0, lambda: False))
         loss.backward()
@@ -222,33 +224,35 @@ def _longest_fits(setup: Setup) -> Line:
         if type(error) is RuntimeError and "allocate memory" not in str(error):  # what torch raises on a CPU
             raise
         detail = t("{n} tokens: {error}", sum(record.tokens for record in part), str(error).splitlines()[0][:160])
-        return Line("the longest micro-batch fits", False, detail)
+        return CheckResult("the longest micro-batch fits", False, detail)
     finally:
         for parameter in learner.parameters.values():
             parameter.grad = None
     tokens = sum(record.tokens for record in part)
     done = "forward and backward of {tokens} tokens in {n} records, beside the optimizer's state of {weights} weights"
-    return Line("the longest micro-batch fits", True, t(done, tokens, len(part), len(state.state)))
+    return CheckResult("the longest micro-batch fits", True, t(done, tokens, len(part), len(state.state)))
 
 
-_SHOWN = 320
-_SAME_TOKENS = re.compile(r"(<[^<>\s]+>)\1{3,}")
+_MAX_SHOWN_CHARACTERS = 320
+_REPEATED_TOKENS = re.compile(r"(<[^<>\s]+>)\1{3,}")
 """Matches a run of identical special tokens, such as an image's placeholders."""
 
 
-def as_read(tokenizer: ChatTokenizer, record: TokenizedRecord) -> Text:
+def render_record(tokenizer: ChatTokenizer, record: TokenizedRecord) -> Text:
     """Render a record as the model sees it, with special tokens visible and loss tokens green between « and »."""
     text = Text(
-        spoken(t("One record as the model reads it ({where}), trained tokens between « and »:\n  ", record.where))
+        translate_for_terminal(
+            t("One record as the model reads it ({where}), trained tokens between « and »:\n  ", record.where)
+        )
     )
-    text.append(_short(tokenizer, record.prompt))
+    text.append(_decode_abbreviated(tokenizer, record.prompt))
     for n, ids in enumerate(record.responses):
         if len(record.responses) > 1:
             text.append("\n  ")
         mask = np.ones(len(ids), dtype=bool) if record.loss_mask is None else record.loss_mask[n]
         edges = [0, *(np.flatnonzero(np.diff(mask)) + 1), len(ids)]
         for start, end in pairwise(edges):
-            part = _short(tokenizer, ids[start:end])
+            part = _decode_abbreviated(tokenizer, ids[start:end])
             if mask[start]:
                 text.append(f"«{part}»", style="green")
             else:
@@ -256,33 +260,45 @@ def as_read(tokenizer: ChatTokenizer, record: TokenizedRecord) -> Text:
     return text
 
 
-def prompt_as_read(tokenizer: ChatTokenizer, example: Example) -> Text:
+def render_prompt(tokenizer: ChatTokenizer, example: Example) -> Text:
     """Render a prompt as the model sees it before it responds."""
     ids = np.asarray(tokenizer.encode_prompt(example.prompt, example.tools))
     return Text(
-        spoken(t("One prompt as the model reads it ({where}):\n  {text}", example.where, _short(tokenizer, ids)))
+        translate_for_terminal(
+            t(
+                "One prompt as the model reads it ({where}):\n  {text}",
+                example.where,
+                _decode_abbreviated(tokenizer, ids),
+            )
+        )
     )
 
 
-def _short(tokenizer: ChatTokenizer, ids: np.ndarray) -> str:
+def _decode_abbreviated(tokenizer: ChatTokenizer, ids: np.ndarray) -> str:
     """Decode the tokens to a single line, eliding the middle if it is long."""
     text = "".join(c if c.isprintable() else repr(c)[1:-1] for c in tokenizer.decode(ids.tolist(), special=True))
-    text = _SAME_TOKENS.sub(lambda same: f"{same[1]} x {len(same[0]) // len(same[1])} ", text)
-    if len(text) <= _SHOWN:
+    text = _REPEATED_TOKENS.sub(lambda same: f"{same[1]} x {len(same[0]) // len(same[1])} ", text)
+    if len(text) <= _MAX_SHOWN_CHARACTERS:
         return text
-    return f"{text[: _SHOWN // 2]} ... {text[-_SHOWN // 2 :]}"
+    return f"{text[: _MAX_SHOWN_CHARACTERS // 2]} ... {text[-_MAX_SHOWN_CHARACTERS // 2 :]}"
 
 
-def show(line: Line, console: Console) -> None:
+def print_check_result(line: CheckResult, console: Console) -> None:
     """Print the result of a check."""
     mark = ("pass", "green") if line.passed else ("FAIL", "red")
-    parts = (spoken(mark[0]), mark[1]), "  ", (spoken(line.name), "bold"), spoken(": "), spoken(line.detail)
+    parts = (
+        (translate_for_terminal(mark[0]), mark[1]),
+        "  ",
+        (translate_for_terminal(line.name), "bold"),
+        translate_for_terminal(": "),
+        translate_for_terminal(line.detail),
+    )
     console.print(Text.assemble(*parts), soft_wrap=True)
 
 
-def fast_check(setup: Setup) -> None:
+def run_quick_checks(setup: OfflineSetup) -> None:
     """Run the quick checks before training. Raises UserError for the first that fails."""
-    for line in checks(setup, everything=False):
+    for line in run_checks(setup, everything=False):
         if not line.passed:
             what = t("check failed: {name}: {detail}", t(line.name), t(line.detail))
             raise UserError(what, fix=t("`preftune check {method} ...` shows all lines.", setup.method.name))

@@ -8,30 +8,30 @@ from typing import Any
 
 from preftune.language import listed, plural, t
 
-Figures = Mapping[str, float | None]
-HARDLY = 0.02
+MetricValues = Mapping[str, float | None]
+NEGLIGIBLE_GAIN = 0.02
 """A gain in accuracy that is too small to matter."""
 
 
-def _number(value: float) -> str:
+def _format_number(value: float) -> str:
     return f"{value:z.3f}"
 
 
-_SHOWN: dict[str, tuple[str, Callable[[float], str]]] = {
-    "score": ("score", _number),
-    "gold": ("gold score", _number),
+_DISPLAYED_METRICS: dict[str, tuple[str, Callable[[float], str]]] = {
+    "score": ("score", _format_number),
+    "gold": ("gold score", _format_number),
     "accuracy": ("accuracy", lambda value: f"{value:.1%}"),
-    "margin": ("margin", _number),
+    "margin": ("margin", _format_number),
     "equal_scores": ("equal scores for", lambda value: t("{share:.0%} of the prompts", value)),
-    "teacher_gap": ("distance from the teacher", _number),
-    "kl_response": ("KL", _number),
+    "teacher_gap": ("distance from the teacher", _format_number),
+    "kl_response": ("KL", _format_number),
     "response_tokens": ("response tokens", lambda value: f"{value:.0f}"),
     "loss": ("loss", lambda value: f"{value:z.4f}"),
 }
 """Label and formatter of each displayed metric, in display order."""
 
 
-def progress_note(step: Figures, held_out: Figures) -> str:
+def format_progress(step: MetricValues, held_out: MetricValues) -> str:
     """Format the metrics next to the progress bar, from the latest step (or rollout) and the latest evaluation.
 
     In reinforcement learning the loss does not indicate progress, so score and KL are shown. Preference methods show
@@ -39,23 +39,25 @@ def progress_note(step: Figures, held_out: Figures) -> str:
     """
     if "prompts_drawn" in step:
         equal_scores = ["equal_scores"] if step.get("equal_scores") else []
-        return _words(step, "score", *equal_scores, "teacher_gap", "kl_response")
+        return _format_metrics(step, "score", *equal_scores, "teacher_gap", "kl_response")
     if "accuracy" in held_out:
-        return listed([t("held-out {figures}", _words(held_out, "accuracy", "margin")), _words(step, "loss")])
-    return _words(step, "accuracy", "margin", "loss")
+        return listed(
+            [t("held-out {figures}", _format_metrics(held_out, "accuracy", "margin")), _format_metrics(step, "loss")]
+        )
+    return _format_metrics(step, "accuracy", "margin", "loss")
 
 
-def evaluation_line(step: int, metrics: Figures) -> str:
+def format_evaluation(step: int, metrics: MetricValues) -> str:
     """Format an evaluation after `step` steps as one line, with 95% confidence intervals where available."""
     online = "score" in metrics
-    names = [name for name in _SHOWN if name != "loss" or not online]
-    text = _words(metrics, *names, intervals=True)
-    if online and _known(metrics, "score") is None:
+    names = [name for name in _DISPLAYED_METRICS if name != "loss" or not online]
+    text = _format_metrics(metrics, *names, intervals=True)
+    if online and _get_finite(metrics, "score") is None:
         text = listed(filter(None, (t("no response could be scored"), text)))
     return t("Held out, after step {step}: {figures} ({records:.0f} records)", step, text, metrics.get("records") or 0)
 
 
-def about_hint(first: Figures) -> tuple[bool, str]:
+def describe_hint_gain(first: MetricValues) -> tuple[bool, str]:
     """Return whether the teacher's hint measurably helps, and a message, from the metrics of the first rollout."""
     gain, low, high, pairs = (first.get(f"hint_gain{end}") for end in ("", "_low", "_high", "_pairs"))
     if gain is None or low is None or high is None:
@@ -75,14 +77,14 @@ def about_hint(first: Figures) -> tuple[bool, str]:
     )
 
 
-def hint_warning(rows: Iterable[Mapping[str, Any]]) -> str:
+def warn_if_hint_useless(rows: Iterable[Mapping[str, Any]]) -> str:
     """Return the message of `describe_hint_gain` if a run's metric rows show no clear gain, else an empty string."""
     first = next((row for row in rows if "hint_gain" in row), {})
-    helps, line = about_hint(first)
+    helps, line = describe_hint_gain(first)
     return line if first and not helps else ""
 
 
-def second_half_gain(
+def compute_second_half_gain(
     half: Mapping[str, float], whole: Mapping[str, float], prompts: Mapping[str, str]
 ) -> dict[str, float]:
     """Return how much the held-out accuracy rose in the second half of the first epoch, with its 95% interval.
@@ -110,17 +112,17 @@ def second_half_gain(
     }
 
 
-def describe_second_half(metrics: Figures) -> str:
+def describe_second_half(metrics: MetricValues) -> str:
     """Describe whether the model was still improving in the second half of its first epoch; empty if not measured."""
     known = [
-        _known(metrics, name)
+        _get_finite(metrics, name)
         for name in ("half_accuracy", "whole_accuracy", "data_gain", "data_gain_low", "data_gain_high")
     ]
     percents = [100 * share for share in known if share is not None]
     if len(percents) < len(known):
         return ""
     *_, low, high = percents
-    if high < 100 * HARDLY:
+    if high < 100 * NEGLIGIBLE_GAIN:
         conclusion = t("It had almost stopped improving.")
     elif low > 0:
         conclusion = t(
@@ -141,12 +143,12 @@ def describe_second_half(metrics: Figures) -> str:
     return listed((measured, conclusion), " ")
 
 
-def describe_second_half_with_advice(metrics: Figures) -> str:
+def describe_second_half_with_advice(metrics: MetricValues) -> str:
     """Return `describe_second_half` and, if the model was still improving, how to test the value of more data."""
     description = describe_second_half(metrics)
-    low = _known(metrics, "data_gain_low")
-    high = _known(metrics, "data_gain_high")
-    if not description or low is None or high is None or low <= 0 or high < HARDLY:
+    low = _get_finite(metrics, "data_gain_low")
+    high = _get_finite(metrics, "data_gain_high")
+    if not description or low is None or high is None or low <= 0 or high < NEGLIGIBLE_GAIN:
         return description
     advice = t(
         "To test that, sweep data.limit over half and all of the records, "
@@ -155,15 +157,15 @@ def describe_second_half_with_advice(metrics: Figures) -> str:
     return listed((description, advice), " ")
 
 
-def _words(metrics: Figures, *names: str, intervals: bool = False) -> str:
+def _format_metrics(metrics: MetricValues, *names: str, intervals: bool = False) -> str:
     parts = []
     for name in names:
-        value = _known(metrics, name)
+        value = _get_finite(metrics, name)
         if value is None:
             continue
-        title, format_value = _SHOWN[name]
-        low = _known(metrics, f"{name}_low")
-        high = _known(metrics, f"{name}_high")
+        title, format_value = _DISPLAYED_METRICS[name]
+        low = _get_finite(metrics, f"{name}_low")
+        high = _get_finite(metrics, f"{name}_high")
         interval = ""
         if intervals and low is not None and high is not None:
             interval = t(" ({low} to {high})", format_value(low), format_value(high))
@@ -171,7 +173,7 @@ def _words(metrics: Figures, *names: str, intervals: bool = False) -> str:
     return listed(parts)
 
 
-def _known(metrics: Figures, name: str) -> float | None:
+def _get_finite(metrics: MetricValues, name: str) -> float | None:
     value = metrics.get(name)
     if value is not None and math.isfinite(value):
         return value

@@ -12,20 +12,20 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
-from preftune.data.packing.batch import Batch, collate, process_microbatches
-from preftune.data.packing.reduction import Reduction, Totals
+from preftune.data.packing.batch import Batch, collate, plan_rank_microbatches
+from preftune.data.packing.reduction import Reduction, StepTotals
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.losses.metrics import Metrics
 from preftune.methods import Outputs, RecordLoss
-from preftune.models.layout import undivided
+from preftune.models.layout import sequence_parallel_unsupported_error
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.runs.device import exact_device
+from preftune.runs.device import float64_device
 from preftune.runs.distributed import Processes
-from preftune.runs.shards import full
-from preftune.training.optimizer import restore_state, state_tensors
+from preftune.runs.shards import to_full_tensor
+from preftune.training.optimizer import get_optimizer_state, load_optimizer_state
 from preftune.training.reference import MovingReference, Reference, RunningAverage
-from preftune.training.sharding import is_sharded, release
+from preftune.training.sharding import free_gathered_weights, is_sharded
 
 
 class Interrupted(Exception):
@@ -36,7 +36,7 @@ class Interrupted(Exception):
 
 
 @dataclass(frozen=True)
-class Step:
+class StepResult:
     """The result of an optimizer step. `taken` is False if it was skipped for a non-finite loss or gradient."""
 
     loss: float
@@ -50,7 +50,7 @@ class Step:
 
 
 @dataclass(frozen=True)
-class Schedule:
+class LearningRateSchedule:
     """Learning rate: linear warmup from 0 to `peak`, then constant, linear or cosine decay to `floor` * `peak`."""
 
     peak: float
@@ -74,7 +74,7 @@ class Schedule:
         return self.peak * (self.floor + (1 - self.floor) * decay)
 
 
-class Stepper(ABC):
+class BaseLearner(ABC):
     """Base class that accumulates gradients over micro-batches of any kind and steps the optimizer."""
 
     counts: ClassVar[str] = "tokens"
@@ -85,7 +85,7 @@ class Stepper(ABC):
     world: Processes
     reference: Reference | None = None
     optimizer: torch.optim.AdamW | None = None
-    schedule: Schedule | None = None
+    schedule: LearningRateSchedule | None = None
     clip_norm: float = 1.0
     average: RunningAverage | None = None
     parameters: dict[str, Tensor]
@@ -110,14 +110,14 @@ class Stepper(ABC):
     ) -> dict[str, float]:
         """Compute loss and metrics over all `records`, without gradient, weighted as in one large step."""
 
-    def step(self, records: Sequence[Any], index: int, should_stop: Callable[[], bool] = lambda: False) -> Step:
+    def step(self, records: Sequence[Any], index: int, should_stop: Callable[[], bool] = lambda: False) -> StepResult:
         """Take optimizer step `index` (from 0) on `records`. Each process computes a part of the micro-batches.
 
         Raises Interrupted, with gradients dropped, if `should_stop()` is true between two micro-batches.
         """
         assert self.optimizer is not None and self.schedule is not None
         self.model.train()  # enables gradient checkpointing and the adapter's dropout; the model's dropout is 0
-        sums = Sums()
+        sums = MetricAccumulator()
         try:
             for loss, metrics in self.losses(records, index, should_stop):
                 # With FSDP or sequence parallelism every rank must join each backward pass.
@@ -132,7 +132,10 @@ class Stepper(ABC):
         total = self.world.sum_numbers(sums.read())
         if not self.sharded:
             self.world.sum_gradients(self.parameters.values())
-        norms = [full(torch.nn.utils.clip_grad_norm_(part.values(), self.clip_norm)) for part in self.clipped_apart()]
+        norms = [
+            to_full_tensor(torch.nn.utils.clip_grad_norm_(part.values(), self.clip_norm))
+            for part in self.clipping_groups()
+        ]
         # The norm of a group without gradients is on the CPU.
         norm = torch.linalg.vector_norm(torch.stack([group_norm.to(self.world.device) for group_norm in norms]))
         lr = self.schedule(index)
@@ -148,14 +151,14 @@ class Stepper(ABC):
         where = tuple(record.where for record in records)
         tokens = sum(record.tokens for record in records)
         # Omit metrics with a zero denominator: their NaN would look like a failure.
-        counted = {name: value for name, value in means(total).items() if total[f"{name}/below"]}
-        return Step(total["loss"], float(norm), lr, tokens, counted, taken, ids, where)
+        counted = {name: value for name, value in compute_metric_means(total).items() if total[f"{name}/below"]}
+        return StepResult(total["loss"], float(norm), lr, tokens, counted, taken, ids, where)
 
     def lr_scale(self, name: str) -> float:
         """Return the learning rate multiplier of the parameter `name`."""
         return 1.0
 
-    def clipped_apart(self) -> list[dict[str, Tensor]]:
+    def clipping_groups(self) -> list[dict[str, Tensor]]:
         """Return the groups of parameters whose gradient norms are clipped separately."""
         return [self.parameters]
 
@@ -168,7 +171,11 @@ class Stepper(ABC):
         """Return all tensors of a checkpoint: trainable weights, optimizer state, moving reference and EMA."""
         assert self.optimizer is not None
         moving = {name: dict(weights.tensors) for name, weights in self.moving().items()}
-        return {"model": dict(self.parameters), "optimizer": state_tensors(self.optimizer, self.parameters), **moving}
+        return {
+            "model": dict(self.parameters),
+            "optimizer": get_optimizer_state(self.optimizer, self.parameters),
+            **moving,
+        }
 
     def owner(self, group: str, name: str) -> Tensor | None:
         """Return the parameter that a checkpoint's tensor belongs to."""
@@ -179,19 +186,19 @@ class Stepper(ABC):
         """Load the tensors that `tensors` returned."""
         assert self.optimizer is not None
         self.restore_weights(tensors)
-        restore_state(self.optimizer, self.parameters, tensors["optimizer"])
+        load_optimizer_state(self.optimizer, self.parameters, tensors["optimizer"])
 
     @torch.no_grad()
     def restore_weights(self, tensors: Mapping[str, Mapping[str, Tensor]]) -> None:
         """Load the weights among the tensors that `tensors` returned, without the optimizer's state."""
-        release(self.model)
-        _copy(tensors["model"], self.parameters)
+        free_gathered_weights(self.model)
+        _copy_tensors(tensors["model"], self.parameters)
         for name, weights in self.moving().items():
-            _copy(tensors[name], weights.tensors)
+            _copy_tensors(tensors[name], weights.tensors)
 
 
 @dataclass
-class Learner(Stepper):
+class Learner(BaseLearner):
     """Trains a language model or a reward model with any method that has a loss on records."""
 
     record_loss: RecordLoss
@@ -201,7 +208,7 @@ class Learner(Stepper):
     tokens_per_microbatch: int
     reference: Reference | None = None
     optimizer: torch.optim.AdamW | None = None
-    schedule: Schedule | None = None
+    schedule: LearningRateSchedule | None = None
     clip_norm: float = 1.0
     average: RunningAverage | None = None
     sync_each_microbatch: bool = True
@@ -210,7 +217,7 @@ class Learner(Stepper):
 
     def __post_init__(self) -> None:
         if self.world.sequence and not self.model.backbone.packed:
-            raise undivided(self.model.hf.config)
+            raise sequence_parallel_unsupported_error(self.model.hf.config)
         self.sharded = is_sharded(self.model)
         self.parameters = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
 
@@ -222,13 +229,13 @@ class Learner(Stepper):
         if reference is None and self.reference is not None:
             reference = batch.per_response(self.reference(inputs).to(device))
         if not isinstance(self.model, RewardModel):
-            return on_device(Outputs(token_logprobs=self.model(inputs), reference_logprobs=reference), device)
+            return move_outputs(Outputs(token_logprobs=self.model(inputs), reference_logprobs=reference), device)
         if self.record_loss.token_scores:
-            return on_device(Outputs(token_scores=self.model.token_scores(inputs)), device)
+            return move_outputs(Outputs(token_scores=self.model.token_scores(inputs)), device)
         if not self.record_loss.language_head(self.options):
-            return on_device(Outputs(rewards=self.model(inputs)), device)
+            return move_outputs(Outputs(rewards=self.model(inputs)), device)
         rewards, token_logprobs = self.model.with_logprobs(inputs)
-        return on_device(Outputs(rewards=rewards, token_logprobs=token_logprobs), device)
+        return move_outputs(Outputs(rewards=rewards, token_logprobs=token_logprobs), device)
 
     def loss(self, batch: Batch, survey: float | None = None, progress: float = 0.0) -> tuple[Tensor, Metrics]:
         """Compute the loss and metrics of one micro-batch.
@@ -316,7 +323,7 @@ class Learner(Stepper):
         Raises Interrupted if `should_stop()` is true between two micro-batches.
         """
         self.model.eval()
-        sums = Sums()
+        sums = MetricAccumulator()
         shares: list[tuple[tuple[str, ...], list[float]]] = []
         accuracies: dict[str, float] = {}
         done = 0
@@ -337,19 +344,19 @@ class Learner(Stepper):
             shares.append((batch.ids, record_shares.tolist()))
             done += len(batch.ids)
             on_batch(done)
-        release(self.model)
-        result = evaluated(self.world.sum_numbers(sums.read()))
-        self.loss_shares = added_up(self.world.gather(shares), result["loss"])
+        free_gathered_weights(self.model)
+        result = summarize_evaluation(self.world.sum_numbers(sums.read()))
+        self.loss_shares = sum_loss_shares(self.world.gather(shares), result["loss"])
         if self.right is not None:
             self.right = {name: value for part in self.world.gather(accuracies) for name, value in part.items()}
         return result
 
     def _batches(self, records: Sequence[TokenizedRecord], reduction: Reduction | None = None) -> Iterator[Batch]:
         """Yield micro-batches on the device for losses: the model's, or the CPU if that device has no float64."""
-        totals = Totals.of(records)
+        totals = StepTotals.of(records)
         reduction = reduction or self.record_loss.reduction
-        device = exact_device(self.world.device)
-        parts = process_microbatches(records, self.tokens_per_microbatch, *self.world.batches)
+        device = float64_device(self.world.device)
+        parts = plan_rank_microbatches(records, self.tokens_per_microbatch, *self.world.batches)
         for number, (part, idle) in enumerate(parts, 1):
             if isinstance(self.model, FSDPModule):
                 self.model.set_requires_gradient_sync(self.sync_each_microbatch or number == len(parts))
@@ -358,7 +365,7 @@ class Learner(Stepper):
                 yield replace(batch, idle=idle or not self.world.counts, sequence=self.world.sequence).to(device)
 
 
-def on_device(outputs: Outputs, device: torch.device) -> Outputs:
+def move_outputs(outputs: Outputs, device: torch.device) -> Outputs:
     """Return the outputs with their tensors moved to `device`."""
     moved: dict[str, Any] = {
         name: value.to(device) for name, value in vars(outputs).items() if isinstance(value, Tensor)
@@ -366,7 +373,9 @@ def on_device(outputs: Outputs, device: torch.device) -> Outputs:
     return replace(outputs, **moved)
 
 
-def added_up(parts: Iterable[Iterable[tuple[Sequence[str], Sequence[float]]]], loss: float) -> dict[str, float] | None:
+def sum_loss_shares(
+    parts: Iterable[Iterable[tuple[Sequence[str], Sequence[float]]]], loss: float
+) -> dict[str, float] | None:
     """Sum each record's loss contribution, by id, over all processes. Return None if they do not add up to `loss`."""
     shares: dict[str, float] = {}
     for part in parts:
@@ -378,7 +387,7 @@ def added_up(parts: Iterable[Iterable[tuple[Sequence[str], Sequence[float]]]], l
     return None
 
 
-def _copy(saved: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
+def _copy_tensors(saved: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
     if saved.keys() != into.keys():
         mismatched = sorted(saved.keys() ^ into.keys())[:3]
         raise ValueError(f"the checkpoint's tensors are not this model's: {', '.join(mismatched)}")
@@ -386,7 +395,7 @@ def _copy(saved: Mapping[str, Tensor], into: Mapping[str, Tensor]) -> None:
         tensor.copy_(saved[name])
 
 
-class Sums:
+class MetricAccumulator:
     """Accumulates loss and metrics of micro-batches. They stay on the device until `read`: one GPU sync per step."""
 
     def __init__(self) -> None:
@@ -412,7 +421,7 @@ class Sums:
         return sums
 
 
-def means(sums: dict[str, float]) -> dict[str, float]:
+def compute_metric_means(sums: dict[str, float]) -> dict[str, float]:
     """Compute each metric from its summed numerator and denominator. It is NaN if the denominator is 0."""
     names = [key.removesuffix("/above") for key in sums if key.endswith("/above")]
     metrics = {}
@@ -422,9 +431,9 @@ def means(sums: dict[str, float]) -> dict[str, float]:
     return metrics
 
 
-def evaluated(sums: dict[str, float]) -> dict[str, float]:
+def summarize_evaluation(sums: dict[str, float]) -> dict[str, float]:
     """Compute an evaluation's result from its sums: loss, metrics, and the sample size of the accuracy."""
-    result = {"loss": sums["loss"], **means(sums)}
+    result = {"loss": sums["loss"], **compute_metric_means(sums)}
     if "accuracy/below" in sums:
         result["compared"] = float(round(sums["accuracy/below"]))
     return result

@@ -12,20 +12,20 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
-from preftune.errors import NonFiniteError, UserError, out_of_memory
+from preftune.errors import NonFiniteError, UserError, is_out_of_memory
 from preftune.language import listed, t
 from preftune.runs import checkpoint
 from preftune.runs.callbacks import Moment
-from preftune.runs.card import write_card
+from preftune.runs.card import write_model_card
 from preftune.runs.directory import CHECKPOINTS
 from preftune.runs.durable import failpoint
 from preftune.runs.job import Job
-from preftune.runs.progress import Meter, meter, peak_memory
+from preftune.runs.progress import ProgressMeter, meter, peak_memory
 from preftune.training.check import require_metric
-from preftune.training.figures import evaluation_line, progress_note
-from preftune.training.learner import Interrupted, Schedule, Step, Stepper
-from preftune.training.optimizer import optimizer_for
-from preftune.training.plan import after_out_of_memory
+from preftune.training.figures import format_evaluation, format_progress
+from preftune.training.learner import BaseLearner, Interrupted, LearningRateSchedule, StepResult
+from preftune.training.optimizer import make_optimizer_from_config
+from preftune.training.plan import advise_after_oom
 from preftune.training.setup import abbreviate_list
 
 
@@ -44,7 +44,7 @@ class StepSource(Protocol):
     def rollback_before(self) -> int | None:
         """The final model must come from before this step; None if there is no such limit."""
 
-    def steps(self, done: int) -> Iterator[tuple[int, Step]]:
+    def steps(self, done: int) -> Iterator[tuple[int, StepResult]]:
         """Lazily take the steps after the first `done`, yielding the new step count and the result of each.
 
         Raises Interrupted if a signal or a failing judge aborts a step before it changed anything.
@@ -64,7 +64,7 @@ class StepSource(Protocol):
 
 
 @dataclass
-class Progress:
+class LoopProgress:
     """The loop's state in a checkpoint, alongside weights, optimizer, RNG states and the source's state."""
 
     tokens: int = 0
@@ -80,18 +80,18 @@ class Progress:
 
 
 @dataclass
-class Loop:
+class TrainingLoop:
     """The training loop. `done` steps are complete; `saved` is the step of the latest up-to-date checkpoint, or -1."""
 
     job: Job
-    learner: Stepper
+    learner: BaseLearner
     source: StepSource
     on_evaluation: Callable[[int], None] = lambda done: None
     """Called after each evaluation between the first step and the last."""
     done: int = 0
     saved: int = -1
-    progress: Progress = field(default_factory=Progress)
-    rng: dict[str, Any] = field(default_factory=checkpoint.rng_state)
+    progress: LoopProgress = field(default_factory=LoopProgress)
+    rng: dict[str, Any] = field(default_factory=checkpoint.get_rng_state)
     newest: dict[str, float] = field(default_factory=dict)
     """Metrics of the latest step and of its rollout."""
     held_out: Mapping[str, float | None] = field(default_factory=dict)
@@ -108,24 +108,26 @@ class Loop:
             if self.total > 1:
                 fix = t("Set it below {steps}, or set reference_sync to null.", self.total)
             raise UserError(what, where="reference_sync.every", fix=fix)
-        learner.optimizer = optimizer_for(config, learner.parameters, learner.lr_scale)
-        learner.schedule = Schedule(config.lr, self.total, config.warmup, config.schedule, config.min_lr_ratio)
+        learner.optimizer = make_optimizer_from_config(config, learner.parameters, learner.lr_scale)
+        learner.schedule = LearningRateSchedule(
+            config.lr, self.total, config.warmup, config.schedule, config.min_lr_ratio
+        )
 
     def restore(self) -> bool:
         """Resume from the latest valid checkpoint. Return False if there is none."""
         job = self.job
         folder = job.output / CHECKPOINTS
-        newest = checkpoint.recover(folder) if job.world.first else None
+        newest = checkpoint.recover_checkpoint(folder) if job.world.first else None
         step = job.world.share(newest.step if newest else None)
         if step is not None:
-            newest = newest or checkpoint.load(checkpoint.step_path(folder, step), verify=False)
+            newest = newest or checkpoint.load_checkpoint(checkpoint.step_path(folder, step), verify=False)
             for problem in newest.problems:
                 job.console.print(
                     t("[yellow]{problem}; the checkpoint before it is used[/yellow]", problem), soft_wrap=True
                 )
-            self.learner.restore(newest.everything(self.learner.owner))
+            self.learner.restore(newest.load_all_tensors(self.learner.owner))
             self.source.restore(newest.state["source"])
-            self.progress = Progress(**newest.state["progress"])
+            self.progress = LoopProgress(**newest.state["progress"])
             if 0 < self.progress.total < self.total:  # the run was extended, so earlier reasons to stop are void
                 self.progress.stopped = ""
                 self.progress.evaluations_without_gain = 0
@@ -141,7 +143,7 @@ class Loop:
     def run(self) -> None:
         """Take the remaining steps and write the final model. After a signal, save a checkpoint and raise Stopped."""
         self.job.stop.patient = True
-        checkpoint.restore_rng(self.rng)  # checks before the run may have used random numbers
+        checkpoint.set_rng_state(self.rng)  # checks before the run may have used random numbers
         ending: BaseException | None = None
         try:
             with meter(self.job.console, "steps", self.total, self.done) as progress_bar:
@@ -149,7 +151,7 @@ class Loop:
         except Interrupted as interruption:
             ending = interruption.error or self.job.stop.stopped(t("Step {step} is saved", self.done))
         except (MemoryError, RuntimeError) as error:
-            if not out_of_memory(error):
+            if not is_out_of_memory(error):
                 raise
             if self.job.world.size > 1:  # the other ranks are mid-step, so nothing can be saved
                 what = t(
@@ -157,13 +159,13 @@ class Loop:
                     self.job.world.rank,
                     self.done + 1,
                 )
-                raise UserError(what, fix=after_out_of_memory(self.config)) from None
+                raise UserError(what, fix=advise_after_oom(self.config)) from None
             ending = UserError(
-                t("out of memory after step {step}, which is saved", self.done), fix=after_out_of_memory(self.config)
+                t("out of memory after step {step}, which is saved", self.done), fix=advise_after_oom(self.config)
             )
         # Save outside `except`, where the traceback would still hold the memory of the unfinished step.
         if ending is not None:
-            checkpoint.restore_rng(self.rng)
+            checkpoint.set_rng_state(self.rng)
             self._save()
             raise ending
         if self.early_stop is not None:
@@ -185,7 +187,7 @@ class Loop:
             return t("no gain in {metric} for {patience} evaluations", stopping.metric, stopping.patience)
         return self.source.early_stop
 
-    def _train(self, progress_bar: Meter) -> None:
+    def _train(self, progress_bar: ProgressMeter) -> None:
         if self.done == 0 and self.saved < 0:
             self.progress.evaluation_due = bool(self.config.eval_every)
         self._evaluate_and_save(self.done - 1)
@@ -195,20 +197,20 @@ class Loop:
         for done, step in self._with_before_step_hook(self.source.steps(self.done)):
             before = self.done
             self.done = done
-            self.rng = checkpoint.rng_state()
+            self.rng = checkpoint.get_rng_state()
             failpoint("step")
             step_metrics = {**step.metrics, "loss": step.loss, "lr": step.lr, "grad_norm": step.grad_norm}
             step.metrics.update(self._run_callbacks("after_step", step_metrics))
             self._log(step, time.monotonic() - start)
             stopped = bool(self.progress.stopped)
             self.progress.evaluation_due = (
-                done == self.total or stopped or _passed(self.config.eval_every, before, done)
+                done == self.total or stopped or _crossed_interval(self.config.eval_every, before, done)
             )
             if not step.taken:
                 self._report_skipped_step(step)
             self.newest |= {**step.metrics, "loss": step.loss}
             speed = f"{step.tokens / max(1e-9, time.monotonic() - start):.0f} {self.learner.counts}/s"
-            progress_bar.at(done, listed([progress_note(self.newest, self.held_out), speed]))
+            progress_bar.at(done, listed([format_progress(self.newest, self.held_out), speed]))
             self._evaluate_and_save(before)
             failed = self.job.callbacks.error
             if self.job.world.any(self.job.stop.requested is not None or failed is not None):
@@ -217,7 +219,7 @@ class Loop:
                 return
             start = time.monotonic()
 
-    def _with_before_step_hook(self, steps: Iterator[tuple[int, Step]]) -> Iterator[tuple[int, Step]]:
+    def _with_before_step_hook(self, steps: Iterator[tuple[int, StepResult]]) -> Iterator[tuple[int, StepResult]]:
         """Yield the steps, calling the `before_step` callbacks before each is taken."""
         while True:
             if self.done < self.total:
@@ -236,7 +238,7 @@ class Loop:
         self.progress.stopped = self.progress.stopped or job.callbacks.stopped
         return added
 
-    def _log(self, step: Step, seconds: float) -> None:
+    def _log(self, step: StepResult, seconds: float) -> None:
         self.progress.tokens += step.tokens
         skipped_records = {} if step.taken else {"records": list(step.ids), "where": list(step.where)}
         row = {
@@ -253,7 +255,7 @@ class Loop:
         }
         self.job.log(self.done, "train", row)
 
-    def _report_skipped_step(self, step: Step) -> None:
+    def _report_skipped_step(self, step: StepResult) -> None:
         """Report a step with a non-finite loss or gradient; raise NonFiniteError after too many."""
         self.progress.bad_steps += 1
         line = "[yellow]step {step}: loss {loss}, gradient norm {norm}: weights not changed; records {places}[/yellow]"
@@ -272,7 +274,7 @@ class Loop:
         """Evaluate and save a checkpoint if due. `before` is the step count at the previous call."""
         if self.progress.evaluation_due:
             self._evaluate()
-        due = self.done == self.total or _passed(self.config.save_every, before, self.done)
+        due = self.done == self.total or _crossed_interval(self.config.save_every, before, self.done)
         if due or self.progress.best_step == self.done or self.early_stop:
             self._save()
 
@@ -285,7 +287,7 @@ class Loop:
             seconds = round(time.monotonic() - start, 4)
             self.job.log(self.done, "eval", {**measured, "seconds": seconds, "peak_memory": peak_memory()})
             self.held_out = metrics
-            self.job.console.print(evaluation_line(self.done, metrics), soft_wrap=True)
+            self.job.console.print(format_evaluation(self.done, metrics), soft_wrap=True)
             self._track_best_metric(metrics)
             if 0 < self.done < self.total:
                 self.on_evaluation(self.done)
@@ -330,7 +332,7 @@ class Loop:
         if directory is not None:
             directory.metrics.sync()
         if directory is not None or self.learner.sharded:
-            checkpoint.save(
+            checkpoint.save_checkpoint(
                 self.job.output / CHECKPOINTS,
                 self.done,
                 self.learner.tensors(),
@@ -352,8 +354,8 @@ class Loop:
         folder = self.job.output / CHECKPOINTS
         chosen = world.share(self._final_step(folder) if world.first else None)
         if chosen != self.done and (world.first or self.learner.sharded):
-            best = checkpoint.load(checkpoint.step_path(folder, chosen), verify=world.first)
-            self.learner.restore(best.everything(self.learner.owner))
+            best = checkpoint.load_checkpoint(checkpoint.step_path(folder, chosen), verify=world.first)
+            self.learner.restore(best.load_all_tensors(self.learner.owner))
             self.job.console.print(t("The final model is that of step {step}.", chosen))
         self.learner.model.eval()
         if self.learner.average is not None:
@@ -365,7 +367,7 @@ class Loop:
             manifest = directory.manifest() if chosen != self.done else None
             if manifest:
                 directory.write_manifest(manifest.model_copy(update={"final_step": chosen}))
-            write_card(directory, chosen)
+            write_model_card(directory, chosen)
         failpoint("final.after")
         world.share(None)
 
@@ -386,6 +388,6 @@ class Loop:
         return self.done
 
 
-def _passed(interval: int | None, before: int, done: int) -> bool:
+def _crossed_interval(interval: int | None, before: int, done: int) -> bool:
     """Return whether a multiple of `interval` is in (before, done]. Online methods may skip steps."""
     return interval is not None and done // interval > max(before, 0) // interval

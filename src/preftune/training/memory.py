@@ -24,36 +24,36 @@ from preftune.config.online import OnlineConfig
 from preftune.config.run import RunConfig
 from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.methods import find
+from preftune.methods import find_method
 from preftune.methods.distillation import DistillationConfig
 from preftune.models import logprobs
-from preftune.models.cpu import COMPILED, wanted
-from preftune.models.cpu.layers import save_memory
-from preftune.models.load import ModelSource, locate, read_config
-from preftune.models.open import open_empty
+from preftune.models.cpu import COMPILED, cpu_kernels_enabled
+from preftune.models.cpu.layers import use_memory_efficient_layers
+from preftune.models.load import ModelSource, locate_model, read_config
+from preftune.models.open import build_meta_model
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.runs.device import CPU, memory
+from preftune.runs.device import CPU, get_memory_info
 from preftune.runs.sequence import SequenceGroup
-from preftune.sampling.engine import cache_size
+from preftune.sampling.engine import choose_cache_bytes
 
-FP32 = 4
-NF4 = 0.5 + 1 / 64 + 4 / (64 * 256)
+FP32_BYTES = 4
+NF4_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)
 """Bytes per 4-bit weight, including its share of the scales."""
-EIGHT_BIT = 2 * (1 + 4 / 256)
+ADAM_8BIT_BYTES = 2 * (1 + 4 / 256)
 """Bytes of 8-bit AdamW state per weight."""
-LARGE = 32 * 2**20
+LARGE_BLOCK_BYTES = 32 * 2**20
 """Bytes from which a block cannot reuse a layer's freed activations: logits, and gradients of the embeddings."""
-RESERVED = 2**30
+CUDA_RESERVED_BYTES = 2**30
 """Bytes of GPU memory that CUDA and its libraries use."""
-FILLED = 0.85
+MAX_REPLICA_SHARE = 0.85
 """Largest share of a GPU's memory that a replica may fill before the model is sharded instead."""
-FEW = (2, 4)
+TRACED_LAYER_COUNTS = (2, 4)
 """Layer counts of the two models that are traced. Memory grows linearly with further layers."""
 
 
-Records = Callable[[int], Sequence[TokenizedRecord]]
+MicrobatchSource = Callable[[int], Sequence[TokenizedRecord]]
 """Maps a token budget to the records of the fullest micro-batch within it."""
-_MEASURED: dict[Any, dict[str, float]] = {}
+_TRACE_CACHE: dict[Any, dict[str, float]] = {}
 """Cache of traced sizes: the search for settings that fit requests them repeatedly."""
 
 
@@ -72,7 +72,7 @@ class MemoryEstimate:
         return sum(self.parts.values())
 
 
-def typical(config: RunConfig) -> Records:
+def make_typical_records(config: RunConfig) -> MicrobatchSource:
     """Return placeholder records for a run with unknown data: `max_length` tokens, half of them in two responses."""
 
     def placeholder(size: int) -> np.ndarray:
@@ -86,31 +86,31 @@ def typical(config: RunConfig) -> Records:
     return lambda tokens: [record] * max(1, tokens // record.tokens)
 
 
-def copy_fits(config: RunConfig, whole: MemoryEstimate, available: float) -> bool:
+def replica_fits(config: RunConfig, whole: MemoryEstimate, available: float) -> bool:
     """Return whether to replicate a large model that trains only LoRA: gathering shards takes longer than its step."""
-    return config.lora is not None and whole.total < FILLED * available
+    return config.lora is not None and whole.total < MAX_REPLICA_SHARE * available
 
 
-def adapter_fits(config: RunConfig, compute: torch.dtype, device: torch.device) -> bool:
+def lora_replica_fits(config: RunConfig, compute: torch.dtype, device: torch.device) -> bool:
     """Apply `replica_fits` to this device, for a run whose micro-batches are not yet known."""
     if config.lora is None:
         return False
     try:
         with torch.random.fork_rng(devices=[]):
-            whole = estimate(
-                config, typical(config)(config.tokens_per_microbatch), compute, on_cpu=device.type == "cpu"
+            whole = estimate_memory(
+                config, make_typical_records(config)(config.tokens_per_microbatch), compute, on_cpu=device.type == "cpu"
             )
     except Exception:  # an architecture that cannot be planned
         return False
-    return copy_fits(config, whole, memory(device)[1] - RESERVED)
+    return replica_fits(config, whole, get_memory_info(device)[1] - CUDA_RESERVED_BYTES)
 
 
-def estimate(
+def estimate_memory(
     config: RunConfig, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, *, on_cpu: bool, program: float = 0.0
 ) -> MemoryEstimate:
     """Estimate the peak memory with `tokenized` as the largest micro-batch. `program` is what Python itself uses."""
-    method = find(config.use or "")
-    source = locate(config.model)
+    method = find_method(config.use or "")
+    source = locate_model(config.model)
     adapter = config.lora and config.lora.model_copy(update={"base": "auto"})
     has_images = tuple(record.images is not None for record in tokenized)
     key = (
@@ -125,31 +125,37 @@ def estimate(
         compute,
         on_cpu,
     )
-    if key not in _MEASURED:
-        _MEASURED[key] = _measured(config, source, tokenized, compute, on_cpu)
-    size = _MEASURED[key]
+    if key not in _TRACE_CACHE:
+        _TRACE_CACHE[key] = _extrapolate_sizes(config, source, tokenized, compute, on_cpu)
+    size = _TRACE_CACHE[key]
     trained = size["trained"]
     frozen = size["frozen_bytes"]
     if config.lora is not None and config.lora.base == "nf4":  # one layer is dequantized at a time
-        frozen += size["linear"] * (NF4 - compute.itemsize) + size["largest"] * compute.itemsize
+        frozen += size["linear"] * (NF4_BYTES - compute.itemsize) + size["largest"] * compute.itemsize
     state = _optimizer_bytes_per_weight(config)
-    parts = {"weights": trained * FP32 + frozen, "gradients": trained * FP32, "optimizer state": trained * state}
+    parts = {
+        "weights": trained * FP32_BYTES + frozen,
+        "gradients": trained * FP32_BYTES,
+        "optimizer state": trained * state,
+    }
     if config.average is not None:
-        parts["average of the weights"] = trained * FP32
+        parts["average of the weights"] = trained * FP32_BYTES
     compares = type(config).uses_reference(config.method) and (
         not isinstance(config, OnlineConfig) or config.has_reference
     )
-    copy_of_policy = size["linear"] * compute.itemsize + (size["all"] - size["linear"]) * FP32
+    copy_of_policy = size["linear"] * compute.itemsize + (size["all"] - size["linear"]) * FP32_BYTES
     if config.reference_sync is not None:
-        parts["reference model"] = trained * FP32
+        parts["reference model"] = trained * FP32_BYTES
     elif compares and not config.cache_reference and (config.lora is None or config.reference):
         parts["reference model"] = copy_of_policy
     if isinstance(config, DistillationConfig) and config.teacher.loaded:
-        parts["teacher"] = sum(_only_read(locate(name), compute) for name in config.teacher.loaded)
+        parts["teacher"] = sum(_estimate_frozen_bytes(locate_model(name), compute) for name in config.teacher.loaded)
     if method.policy_gradient is not None and method.policy_gradient.critic and config.method.critic != "shared":
         parts["critic"] = parts["weights"] + parts["gradients"] + parts["optimizer state"]
     if hasattr(config, "rollout") and config.rollout.engine == "local":
-        parts["KV cache"] = min(cache_size(config.rollout.cache_gb, CPU), _keys_and_values(config, source, compute))
+        parts["KV cache"] = min(
+            choose_cache_bytes(config.rollout.cache_gb, CPU), _estimate_kv_cache_bytes(config, source, compute)
+        )
     parts["activations"] = _highest_stage(size, "peak")
     if on_cpu:  # the allocator returns nothing to the system, so both kinds of blocks stay at their highest
         parts["freed, not reused"] = (
@@ -159,15 +165,15 @@ def estimate(
         parts["program"] = program
     reference_operations = size["forward"] if compares else 0
     operations = (size["operations"] + reference_operations) / size["tokens"]
-    return MemoryEstimate(parts, operations, size["gathered"] * 2 * FP32)
+    return MemoryEstimate(parts, operations, size["gathered"] * 2 * FP32_BYTES)
 
 
 def _optimizer_bytes_per_weight(config: RunConfig) -> float:
     if config.offload == "optimizer":
         return 0.0
     if config.optimizer == "adamw_8bit":
-        return EIGHT_BIT
-    return 2 * FP32
+        return ADAM_8BIT_BYTES
+    return 2 * FP32_BYTES
 
 
 def _highest_stage(size: dict[str, float], kind: str) -> float:
@@ -175,23 +181,28 @@ def _highest_stage(size: dict[str, float], kind: str) -> float:
     return max(value for name, value in size.items() if name.startswith(f"{kind} in"))
 
 
-def _only_read(source: ModelSource, compute: torch.dtype) -> float:
+def _estimate_frozen_bytes(source: ModelSource, compute: torch.dtype) -> float:
     """Estimate the bytes of a frozen model by extrapolating from two shallow ones."""
-    whole = read_config(_base(source).plain)
+    whole = read_config(_base_source(source).plain)
     layers = whole.get_text_config().num_hidden_layers
     sizes = []
-    layer_counts = FEW if layers > FEW[1] else (layers, layers)
+    layer_counts = TRACED_LAYER_COUNTS if layers > TRACED_LAYER_COUNTS[1] else (layers, layers)
     for count in layer_counts:
-        model, linear = open_empty(
-            with_layers(whole, count), reward=False, compute=compute, lora=None, recompute_activations=False
+        model, linear = build_meta_model(
+            truncate_layers(whole, count), reward=False, compute=compute, lora=None, recompute_activations=False
         )
-        sizes.append(sum(linear) * compute.itemsize + (sum(p.numel() for p in model.parameters()) - sum(linear)) * FP32)
-    return float(sizes[0] + (sizes[1] - sizes[0]) / (FEW[1] - FEW[0]) * (layers - FEW[0]))
+        sizes.append(
+            sum(linear) * compute.itemsize + (sum(p.numel() for p in model.parameters()) - sum(linear)) * FP32_BYTES
+        )
+    return float(
+        sizes[0]
+        + (sizes[1] - sizes[0]) / (TRACED_LAYER_COUNTS[1] - TRACED_LAYER_COUNTS[0]) * (layers - TRACED_LAYER_COUNTS[0])
+    )
 
 
-def _keys_and_values(config: Any, source: ModelSource, compute: torch.dtype) -> float:
+def _estimate_kv_cache_bytes(config: Any, source: ModelSource, compute: torch.dtype) -> float:
     """Return the bytes of the KV cache of a whole rollout: each prompt once, and its responses."""
-    model = read_config(_base(source).plain).get_text_config()
+    model = read_config(_base_source(source).plain).get_text_config()
     heads = getattr(model, "num_key_value_heads", None) or model.num_attention_heads
     width = getattr(model, "head_dim", None) or model.hidden_size // model.num_attention_heads
     sampled = config.rollout.n * config.rollout.max_new_tokens
@@ -199,28 +210,30 @@ def _keys_and_values(config: Any, source: ModelSource, compute: torch.dtype) -> 
     return float(2 * model.num_hidden_layers * heads * width * compute.itemsize * tokens)
 
 
-def _base(source: ModelSource) -> ModelSource:
+def _base_source(source: ModelSource) -> ModelSource:
     """Return the base model if the source is an adapter, otherwise the source itself."""
     while source.base is not None:
         source = source.base
     return source
 
 
-def _measured(
+def _extrapolate_sizes(
     config: RunConfig, source: ModelSource, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, on_cpu: bool
 ) -> dict[str, float]:
     """Estimate the sizes of the full model by extrapolating from two shallow ones."""
-    whole = read_config(_base(source).plain)
+    whole = read_config(_base_source(source).plain)
     layers = whole.get_text_config().num_hidden_layers
-    if layers <= FEW[1]:
-        return _one_microbatch(config, whole, tokenized, compute, on_cpu)
-    few, more = (_one_microbatch(config, with_layers(whole, n), tokenized, compute, on_cpu) for n in FEW)
-    per_layer = {name: (more[name] - few[name]) / (FEW[1] - FEW[0]) for name in few}
-    size = {name: few[name] + per_layer[name] * (layers - FEW[0]) for name in few}
+    if layers <= TRACED_LAYER_COUNTS[1]:
+        return _trace_microbatch(config, whole, tokenized, compute, on_cpu)
+    few, more = (
+        _trace_microbatch(config, truncate_layers(whole, n), tokenized, compute, on_cpu) for n in TRACED_LAYER_COUNTS
+    )
+    per_layer = {name: (more[name] - few[name]) / (TRACED_LAYER_COUNTS[1] - TRACED_LAYER_COUNTS[0]) for name in few}
+    size = {name: few[name] + per_layer[name] * (layers - TRACED_LAYER_COUNTS[0]) for name in few}
     return size | {"largest": more["largest"], "gathered": few["all"]}  # embeddings, head and two layers
 
 
-def with_layers(config: Any, layers: int) -> Any:
+def truncate_layers(config: Any, layers: int) -> Any:
     """Return the model's config with fewer layers, truncating per-layer lists."""
     short = copy.deepcopy(config)
     text = short.get_text_config()
@@ -232,11 +245,11 @@ def with_layers(config: Any, layers: int) -> Any:
     return short
 
 
-def _one_microbatch(
+def _trace_microbatch(
     config: RunConfig, architecture: Any, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, on_cpu: bool
 ) -> dict[str, float]:
     """Trace the forward and backward pass of one micro-batch, and return its sizes and FLOPs."""
-    loss = find(config.use or "").loss
+    loss = find_method(config.use or "").loss
     processes = config.sequence_parallel
     batch = replace(collate(tokenized), sequence=SequenceGroup(processes) if processes > 1 else None)
     mode = FakeTensorMode(allow_non_fake_inputs=True)
@@ -244,11 +257,11 @@ def _one_microbatch(
     saved_chunk_bytes = logprobs.CHUNK_BYTES
     if not on_cpu:  # fake tensors report the CPU as their device
         logprobs.CHUNK_BYTES = logprobs.GPU_CHUNK_BYTES
-    COMPILED.stand_ins = {"attention": _attention}
-    if on_cpu and wanted() and importlib.util.find_spec("numba"):
-        COMPILED.stand_ins["token_logprobs"] = _token_logprobs
+    COMPILED.stand_ins = {"attention": _attention_stub}
+    if on_cpu and cpu_kernels_enabled() and importlib.util.find_spec("numba"):
+        COMPILED.stand_ins["token_logprobs"] = _token_logprobs_stub
     try:
-        model, linear = open_empty(
+        model, linear = build_meta_model(
             architecture,
             reward=loss is not None and loss.model == "reward",
             compute=compute,
@@ -260,12 +273,12 @@ def _one_microbatch(
         with mode:
             _place_on_cpu(model)
             if on_cpu:
-                save_memory(model.hf)
+                use_memory_efficient_layers(model.hf)
             trained = [p for p in model.parameters() if p.requires_grad]
             for parameter in trained:  # as in every micro-batch of a step but the first
                 parameter.grad = torch.zeros_like(parameter)
-        ledger = Ledger()
-        _name_stages(model, ledger)
+        ledger = AllocationTracker()
+        _register_stage_hooks(model, ledger)
         with ledger:
             outputs: Tensor = model.train()(batch if isinstance(model, RewardModel) else batch.predicting)
             forward = ledger.operations
@@ -307,7 +320,7 @@ STAGES = ("forward and head", "last layer", "other layers", "embeddings")
 "other layers", whose peak never exceeds that of the last layer, where the backward pass begins."""
 
 
-def _name_stages(model: LanguageModel | RewardModel, ledger: Ledger) -> None:
+def _register_stage_hooks(model: LanguageModel | RewardModel, ledger: AllocationTracker) -> None:
     """Register hooks that notify the tracker when the backward pass reaches the next stage."""
     layers = next(m for m in model.backbone.decoder.modules() if isinstance(m, nn.ModuleList))
 
@@ -321,7 +334,7 @@ def _name_stages(model: LanguageModel | RewardModel, ledger: Ledger) -> None:
     layers[0].register_forward_pre_hook(lambda layer, inputs: when_reached(inputs, 3))
 
 
-class Ledger(TorchDispatchMode):
+class AllocationTracker(TorchDispatchMode):
     """Counts FLOPs and the bytes of live tensors created in the block, with peaks for all, small and large tensors."""
 
     def __init__(self) -> None:
@@ -357,7 +370,7 @@ class Ledger(TorchDispatchMode):
         if key not in self.sizes:
             self.sizes[key] = storage.nbytes()
             self.now += storage.nbytes()
-            if storage.nbytes() >= LARGE:
+            if storage.nbytes() >= LARGE_BLOCK_BYTES:
                 self.large += storage.nbytes()
             self._update_peaks()
             weakref.finalize(storage, self._remove, key)
@@ -365,14 +378,14 @@ class Ledger(TorchDispatchMode):
     def _remove(self, key: int) -> None:
         size = self.sizes.pop(key)
         self.now -= size
-        if size >= LARGE:
+        if size >= LARGE_BLOCK_BYTES:
             self.large -= size
 
 
 # --- stubs that save the same tensors for backward as the fast kernels, without computing anything ---
 
 
-class _Attention(torch.autograd.Function):
+class _AttentionStub(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, q: Tensor, k: Tensor, v: Tensor) -> Tensor:
         ctx.dtypes = q.dtype, k.dtype, v.dtype
@@ -387,12 +400,12 @@ class _Attention(torch.autograd.Function):
         return tuple(x.to(dtype).transpose(0, 1) for x, dtype in zip(grads, ctx.dtypes, strict=True))
 
 
-def _attention(q: Tensor, k: Tensor, v: Tensor, *more: Any) -> Tensor:
-    out: Tensor = _Attention.apply(q, k, v)
+def _attention_stub(q: Tensor, k: Tensor, v: Tensor, *more: Any) -> Tensor:
+    out: Tensor = _AttentionStub.apply(q, k, v)
     return out
 
 
-class _LogProbs(torch.autograd.Function):
+class _LogProbsStub(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, logits: Tensor) -> Tensor:
         ctx.save_for_backward(logits)
@@ -403,6 +416,6 @@ class _LogProbs(torch.autograd.Function):
         return torch.empty_like(ctx.saved_tensors[0])
 
 
-def _token_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> tuple[Tensor, ...]:
-    result = _LogProbs.apply(logits)
+def _token_logprobs_stub(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> tuple[Tensor, ...]:
+    result = _LogProbsStub.apply(logits)
     return (result, result) if with_entropy else (result,)

@@ -17,16 +17,16 @@ from preftune.config.run import RunConfig
 from preftune.errors import UserError
 from preftune.runs.packages import import_package
 
-AVERAGES = ("exp_avg", "exp_avg_sq")
-BLOCK = 256
+MOMENT_KEYS = ("exp_avg", "exp_avg_sq")
+QUANTIZATION_BLOCK = 256
 """Number of 8-bit values that share a scale."""
-ALIGNED = 64
+ALIGNMENT_BYTES = 64
 """Alignment of offloaded tensors, in bytes."""
-LEAST_PACKED = 4096
+MIN_QUANTIZED_SIZE = 4096
 """Parameters with fewer elements keep their state in fp32 (2110.02861)."""
 
 
-class HostMemory:
+class HostMemoryPool:
     """A pool of CPU memory for tensors of about `total` bytes. Pinning makes GPU transfers several times faster.
 
     PyTorch rounds each pinned allocation up to a power of two, which can double it. So tensors are carved out of blocks
@@ -42,7 +42,7 @@ class HostMemory:
     def zeros(self, shape: torch.Size, dtype: torch.dtype) -> Tensor:
         """Allocate a zero-filled tensor from the pool."""
         size = shape.numel() * dtype.itemsize
-        aligned_size = -(-size // ALIGNED) * ALIGNED
+        aligned_size = -(-size // ALIGNMENT_BYTES) * ALIGNMENT_BYTES
         index = next((i for i, left in enumerate(self.free) if len(left) >= aligned_size), len(self.free))
         if index == len(self.free):
             block_size = max(self.block, 1 << (aligned_size - 1).bit_length())
@@ -52,7 +52,7 @@ class HostMemory:
         return block[:size].view(dtype).view(shape).zero_()
 
 
-class SmallAdamW(torch.optim.AdamW):
+class LowMemoryAdamW(torch.optim.AdamW):
     """AdamW whose state is quantized to 8 bits by bitsandbytes (2110.02861), or offloaded to the CPU.
 
     A step dequantizes the state of one parameter at a time. With fp32 state, the results equal those of plain AdamW.
@@ -65,13 +65,15 @@ class SmallAdamW(torch.optim.AdamW):
         if packed:
             self.functions = import_package("bitsandbytes.functional", "optimizer")
             device = self.param_groups[0]["params"][0].device
-            self.maps = {key: self.functions.create_dynamic_map(signed=key == "exp_avg").to(device) for key in AVERAGES}
+            self.maps = {
+                key: self.functions.create_dynamic_map(signed=key == "exp_avg").to(device) for key in MOMENT_KEYS
+            }
         if offload:
             parameters = [parameter for group in self.param_groups for parameter in group["params"]]
-            total = len(AVERAGES) * sum(
+            total = len(MOMENT_KEYS) * sum(
                 parameter.numel() * (1 if packed else parameter.element_size()) for parameter in parameters
             )
-            self.host = HostMemory(total, pinned=any(parameter.is_cuda for parameter in parameters))
+            self.host = HostMemoryPool(total, pinned=any(parameter.is_cuda for parameter in parameters))
 
     def new_state(self, parameter: Tensor) -> dict[str, Tensor]:
         """Allocate the initial state of a parameter."""
@@ -82,11 +84,11 @@ class SmallAdamW(torch.optim.AdamW):
             return torch.zeros(shape, dtype=dtype, device=parameter.device)
 
         state = {"step": torch.zeros((), device=parameter.device)}
-        for key in AVERAGES:
-            packed = bool(self.maps) and parameter.numel() >= LEAST_PACKED
+        for key in MOMENT_KEYS:
+            packed = bool(self.maps) and parameter.numel() >= MIN_QUANTIZED_SIZE
             state[key] = zeros(parameter.shape, torch.uint8 if packed else parameter.dtype)
             if packed:
-                state[f"{key}_scale"] = zeros(torch.Size([-(-parameter.numel() // BLOCK)]), torch.float32)
+                state[f"{key}_scale"] = zeros(torch.Size([-(-parameter.numel() // QUANTIZATION_BLOCK)]), torch.float32)
         return state
 
     @torch.no_grad()
@@ -97,7 +99,7 @@ class SmallAdamW(torch.optim.AdamW):
                 if parameter.grad is None:
                     continue
                 state = self.state[parameter]
-                averages = [self._load_moment(state, key, parameter.device) for key in AVERAGES]
+                averages = [self._load_moment(state, key, parameter.device) for key in MOMENT_KEYS]
                 adamw(
                     [parameter],
                     [parameter.grad],
@@ -114,7 +116,7 @@ class SmallAdamW(torch.optim.AdamW):
                     weight_decay=group["weight_decay"],
                     eps=group["eps"],
                 )
-                for key, average in zip(AVERAGES, averages, strict=True):
+                for key, average in zip(MOMENT_KEYS, averages, strict=True):
                     self._store_moment(state, key, average)
         if self.offload:  # synchronize once, so that all copies to the CPU are complete before they are read
             next(iter(self.state.values()))["step"].item()
@@ -124,12 +126,16 @@ class SmallAdamW(torch.optim.AdamW):
         if f"{key}_scale" not in state:
             return stored
         scale = state[f"{key}_scale"].to(device, non_blocking=True)
-        moment: Tensor = self.functions.dequantize_blockwise(stored, absmax=scale, code=self.maps[key], blocksize=BLOCK)
+        moment: Tensor = self.functions.dequantize_blockwise(
+            stored, absmax=scale, code=self.maps[key], blocksize=QUANTIZATION_BLOCK
+        )
         return moment
 
     def _store_moment(self, state: dict[str, Tensor], key: str, average: Tensor) -> None:
         if f"{key}_scale" in state:
-            average, quant_state = self.functions.quantize_blockwise(average, code=self.maps[key], blocksize=BLOCK)
+            average, quant_state = self.functions.quantize_blockwise(
+                average, code=self.maps[key], blocksize=QUANTIZATION_BLOCK
+            )
             state[f"{key}_scale"].copy_(quant_state.absmax, non_blocking=True)
         if average is not state[key]:
             state[key].copy_(average, non_blocking=True)
@@ -172,17 +178,17 @@ def make_optimizer(
     ordered = [groups[key] for key in sorted(groups)]
     options = {"lr": 0.0, "betas": betas, "eps": eps, "fused": True}
     if packed or offload:
-        small = SmallAdamW(ordered, packed=packed, offload=offload, **options)
+        small = LowMemoryAdamW(ordered, packed=packed, offload=offload, **options)
         small.state.update({parameter: small.new_state(parameter) for parameter in parameters.values()})
         return small
     optimizer = torch.optim.AdamW(ordered, **options)  # type: ignore[arg-type]
     for parameter in parameters.values():
-        averages = {key: torch.zeros_like(parameter) for key in AVERAGES}
+        averages = {key: torch.zeros_like(parameter) for key in MOMENT_KEYS}
         optimizer.state[parameter] = {"step": torch.zeros((), device=parameter.device), **averages}
     return optimizer
 
 
-def optimizer_for(
+def make_optimizer_from_config(
     config: RunConfig, parameters: dict[str, Tensor], lr_scale: Callable[[str], float]
 ) -> torch.optim.AdamW:
     """Create the optimizer that the config specifies."""
@@ -197,7 +203,7 @@ def optimizer_for(
     )
 
 
-def state_tensors(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
+def get_optimizer_state(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the optimizer's state tensors, keyed by `parameter/key`."""
     tensors = {}
     for name, parameter in parameters.items():
@@ -207,11 +213,11 @@ def state_tensors(optimizer: torch.optim.Optimizer, parameters: Mapping[str, Ten
 
 
 @torch.no_grad()
-def restore_state(
+def load_optimizer_state(
     optimizer: torch.optim.Optimizer, parameters: Mapping[str, Tensor], saved: Mapping[str, Tensor]
 ) -> None:
     """Load what `get_optimizer_state` returned. The state of a parameter that is missing there is reset to zero."""
-    for name, tensor in state_tensors(optimizer, parameters).items():
+    for name, tensor in get_optimizer_state(optimizer, parameters).items():
         if name in saved:
             tensor.copy_(saved[name])
         else:

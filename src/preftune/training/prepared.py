@@ -13,22 +13,22 @@ import torch
 from rich.console import Console
 from rich.text import Text
 
-from preftune.config.choices import OWN_FUNCTIONS, is_code
+from preftune.config.choices import CUSTOM_FUNCTION_SETTINGS, is_code_reference
 from preftune.config.file import Section
 from preftune.config.run import RunConfig
-from preftune.data.held_out import TrainedOn, choose_split_rule, pass_on
+from preftune.data.held_out import TrainingPrompts, choose_split_rule, copy_trained_on
 from preftune.data.records import Example
 from preftune.language import plural, t
-from preftune.methods import configured, find
+from preftune.methods import find_configured_method, find_method
 from preftune.methods.method import Method
-from preftune.runs.begun import ResumeState, as_begun
+from preftune.runs.begun import ResumeState, restore_original_settings
 from preftune.runs.callbacks import Callbacks
-from preftune.runs.device import about_products
+from preftune.runs.device import precision_notices
 from preftune.runs.directory import FINAL
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
-from preftune.runs.own_code import file_hash
-from preftune.training.check import Line, show
+from preftune.runs.own_code import hash_source_file
+from preftune.training.check import CheckResult, print_check_result
 
 
 class PreparedRun(ABC):
@@ -53,7 +53,7 @@ class PreparedRun(ABC):
     """The training records before tokenization."""
 
     @abstractmethod
-    def check(self) -> Iterator[Line]:
+    def check(self) -> Iterator[CheckResult]:
         """Yield the results of the preflight checks, in dependency order."""
 
     @abstractmethod
@@ -61,9 +61,9 @@ class PreparedRun(ABC):
         """Train to the end, resuming the run in the job's folder if there is one. Raises Stopped after a signal."""
 
 
-def prepare(name: str, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> PreparedRun:
+def prepare_run(name: str, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> PreparedRun:
     """Read the data and load what the run needs. Raises UserError for every error detectable before training."""
-    method = configured(name, lambda key: getattr(config, key, None))
+    method = find_configured_method(name, lambda key: getattr(config, key, None))
     kind = resolve_name(method.prepare) if isinstance(method.prepare, str) else method.prepare
     run: PreparedRun
     if resume is not None and "resume" in inspect.signature(kind).parameters:
@@ -73,18 +73,18 @@ def prepare(name: str, config: RunConfig, world: Processes, resume: ResumeState 
     return run
 
 
-def train(name: str, config: RunConfig, console: Console) -> None:
+def train_run(name: str, config: RunConfig, console: Console) -> None:
     """Train to the end, or raise Stopped after a signal. Repeating the call resumes the run."""
     with Job(config, console) as job:
         resume = job.resume_state
         # Entering the job uses only settings that may change on resume, so the others can be restored under its lock.
-        job.config = config = as_begun(config, job.console, resume)
-        run = prepare(name, config, job.world, resume)
-        _introduce(name, config, run, job.world, job.console)
+        job.config = config = restore_original_settings(config, job.console, resume)
+        run = prepare_run(name, config, job.world, resume)
+        _print_notices(name, config, run, job.world, job.console)
         split_rule = choose_split_rule(config, resume)
         if job.begin(
             name,
-            {**run.hashes, **own_code(name, config)},
+            {**run.hashes, **hash_custom_code(name, config)},
             run.model_hash,
             run.judgements,
             read_as=run.read_as,
@@ -93,45 +93,49 @@ def train(name: str, config: RunConfig, console: Console) -> None:
             split=split_rule,
         ):
             if job.world.first and run.learns_from:
-                TrainedOn.of(run.learns_from, config.model, split_rule).write(job.output)
+                TrainingPrompts.of(run.learns_from, config.model, split_rule).write(job.output)
             run.train(job)
             if job.world.first and (job.output / FINAL).is_dir():
-                pass_on(job.output, job.output / FINAL)
+                copy_trained_on(job.output, job.output / FINAL)
 
 
-def own_code(name: str, config: RunConfig) -> dict[str, str]:
+def hash_custom_code(name: str, config: RunConfig) -> dict[str, str]:
     """Return the hashes of the files with a custom method or custom functions, which must not change on resume."""
-    specs = (name, *(getattr(config, key, None) for key in OWN_FUNCTIONS))
-    return {spec: file_hash(spec) for spec in specs if spec and is_code(spec)}
+    specs = (name, *(getattr(config, key, None) for key in CUSTOM_FUNCTION_SETTINGS))
+    return {spec: hash_source_file(spec) for spec in specs if spec and is_code_reference(spec)}
 
 
-def check(name: str, config: RunConfig, console: Console) -> bool:
+def check_run(name: str, config: RunConfig, console: Console) -> bool:
     """Run `preftune check`: print the result of every preflight check, and return whether all passed."""
     alone = "WORLD_SIZE" not in os.environ  # then only what a single process can do is checked
     world = Processes.join(config.device, 1 if alone else config.sequence_parallel)
     if config.threads:
         torch.set_num_threads(config.threads)
     Callbacks(config.callbacks)
-    run = prepare(name, config, world)
-    _introduce(name, config, run, world, console)
+    run = prepare_run(name, config, world)
+    _print_notices(name, config, run, world, console)
     passed = True
     for line in run.check():
-        show(line, console)
+        print_check_result(line, console)
         passed &= line.passed
     return passed
 
 
-def _introduce(name: str, config: RunConfig, run: PreparedRun, world: Processes, console: Console) -> None:
-    for notice in (*without_effect(find(name), config), *about_products(config.precision, world.device), *run.notices):
+def _print_notices(name: str, config: RunConfig, run: PreparedRun, world: Processes, console: Console) -> None:
+    for notice in (
+        *describe_ignored_settings(find_method(name), config),
+        *precision_notices(config.precision, world.device),
+        *run.notices,
+    ):
         console.print(notice, style="yellow", soft_wrap=True, markup=False)
     if run.example is not None:
         console.print(run.example, soft_wrap=True)
 
 
-def without_effect(method: Method, config: RunConfig) -> list[str]:
+def describe_ignored_settings(method: Method, config: RunConfig) -> list[str]:
     """Return a warning for each group of settings that has no effect in this run."""
     lines = []
-    for section, prefix, names, why in _rules(method, config):
+    for section, prefix, names, why in _list_ignored_settings(method, config):
         changed = [f"`{prefix}{name}`" for name in names if section.changed(name)]
         if not changed:
             continue
@@ -141,7 +145,7 @@ def without_effect(method: Method, config: RunConfig) -> list[str]:
     return lines
 
 
-def _rules(method: Method, config: RunConfig) -> Iterator[tuple[Section, str, Sequence[str], str]]:
+def _list_ignored_settings(method: Method, config: RunConfig) -> Iterator[tuple[Section, str, Sequence[str], str]]:
     """Yield (config section, key prefix, setting names, reason) for the settings that this run ignores."""
     evaluates = config.eval_data is not None or config.eval_fraction > 0
     if not config.report_to:

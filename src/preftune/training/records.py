@@ -18,9 +18,9 @@ from rich.console import Console
 
 from preftune.config.run import RunConfig
 from preftune.data import formats
-from preftune.data.lineage import judgements_of
-from preftune.data.packing.images import files_hash
-from preftune.data.packing.order import Cursor, steps, steps_per_epoch
+from preftune.data.lineage import collect_annotation_ids
+from preftune.data.packing.images import hash_image_files
+from preftune.data.packing.order import DataCursor, iterate_step_indices, steps_per_epoch
 from preftune.language import t
 from preftune.methods import Method
 from preftune.models.policy import RewardModel
@@ -29,44 +29,44 @@ from preftune.models.values import fit_normaliser
 from preftune.runs.begun import ResumeState
 from preftune.runs.directory import FINAL, HELD_OUT_FILE
 from preftune.runs.distributed import Processes
-from preftune.runs.durable import explained, replace_file
+from preftune.runs.durable import explain_io_errors, write_atomically
 from preftune.runs.job import Job
 from preftune.runs.progress import meter
-from preftune.training.cached import cache_features, cache_reference
-from preftune.training.check import Line, as_read, checks, fast_check, require_metric
-from preftune.training.figures import describe_second_half_with_advice, second_half_gain
-from preftune.training.learner import Step, Stepper
-from preftune.training.loop import Loop
+from preftune.training.cached import cache_features, cache_reference_logprobs
+from preftune.training.check import CheckResult, render_record, require_metric, run_checks, run_quick_checks
+from preftune.training.figures import compute_second_half_gain, describe_second_half_with_advice
+from preftune.training.learner import BaseLearner, StepResult
+from preftune.training.loop import TrainingLoop
 from preftune.training.prepared import PreparedRun
-from preftune.training.responses import ShownResponses
-from preftune.training.setup import Setup, other_inputs, set_up
-from preftune.training.sharding import in_one_piece, is_sharded
+from preftune.training.responses import ExampleResponseLogger
+from preftune.training.setup import OfflineSetup, hash_reference_and_template, set_up_run
+from preftune.training.sharding import gather_full_model, is_sharded
 
-LOST = 0.02
+MAX_LOST_SHARE = 0.02
 """Warn if a larger share of the data is too long for `max_length`."""
 
 
-class RecordRun(PreparedRun):
+class OfflineRun(PreparedRun):
     """An offline run: training on fixed records."""
 
     can_grow = counts_tokens = True
 
     def __init__(self, method: Method, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> None:
-        self.setup = setup = set_up(method, config, world, resume)
+        self.setup = setup = set_up_run(method, config, world, resume)
         self.notices = setup.notices
         self.model_hash = setup.model_hash
-        self.example = as_read(setup.tokenizer, setup.train.tokenized[0])
+        self.example = render_record(setup.tokenizer, setup.train.tokenized[0])
         datasets = [data for data in (setup.train, setup.held_out) if data]
         hashes: dict[str, str] = {}
         read_as: dict[str, Any] = {}
         for data in datasets:
             hashes.update(data.hashes)
             read_as.update(data.read_as)
-        hashes |= other_inputs(config)
-        hashes |= files_hash(record.images for data in datasets for record in data.tokenized)
+        hashes |= hash_reference_and_template(config)
+        hashes |= hash_image_files(record.images for data in datasets for record in data.tokenized)
         self.hashes = hashes
         self.read_as = read_as
-        self.judgements = judgements_of(setup.train.examples)
+        self.judgements = collect_annotation_ids(setup.train.examples)
         self.learns_from = setup.learns_from
         tracks_metric = config.best_metric or config.early_stopping
         if tracks_metric and setup.held_out and not config.callbacks:  # callbacks may add metrics
@@ -74,38 +74,38 @@ class RecordRun(PreparedRun):
             shortest = by_length[: max(4, setup.loss.min_prompts_per_step)]
             require_metric(config, [*setup.learner.evaluate(shortest), "accuracy_low", "accuracy_high", "records"])
 
-    def check(self) -> Iterator[Line]:
+    def check(self) -> Iterator[CheckResult]:
         """Run all checks on all records."""
-        return checks(self.setup, everything=True)
+        return run_checks(self.setup, everything=True)
 
     def train(self, job: Job) -> None:
         """Run the training loop, preceded by the quick checks unless the run is resumed."""
         setup = self.setup
         say = partial(job.console.print, soft_wrap=True)
         say(setup.train.sentence())
-        for line in too_long(setup.train, setup.config.max_length):
+        for line in describe_length_losses(setup.train, setup.config.max_length):
             say(line, style="yellow")
         if setup.held_out:
             say(t("Held out: {what}", setup.held_out.sentence()))
         if setup.config.cache_reference:
-            cache_reference(setup, job.output / "cache", job.console)
+            cache_reference_logprobs(setup, job.output / "cache", job.console)
         if setup.config.frozen:
             cache_features(setup, job.output / "cache", job.console)
         held_out = setup.held_out.examples if setup.held_out else ()
         held_out_records = setup.held_out.tokenized if setup.held_out else ()
         prompts = {example.id: formats.prompt_key(example) for example in held_out}
-        save = partial(save_final, setup, job.console)
-        responses = ShownResponses(job, setup.learner.model, setup.tokenizer, held_out, setup.train.examples)
+        save = partial(save_final_model, setup, job.console)
+        responses = ExampleResponseLogger(job, setup.learner.model, setup.tokenizer, held_out, setup.train.examples)
         # A head on a frozen model learns too little in one epoch for the comparison of its halves.
         compares = setup.loss.best_metric[0] == "accuracy" and not setup.config.frozen
-        steps = RecordSteps(
+        steps = OfflineSteps(
             job, setup.learner, setup.train.tokenized, held_out_records, prompts, save, compares=compares
         )
-        loop = Loop(job, setup.learner, steps, on_evaluation=responses.write)
+        loop = TrainingLoop(job, setup.learner, steps, on_evaluation=responses.write)
         if not loop.restore():
-            fast_check(setup)
+            run_quick_checks(setup)
             responses.write("before")
-        say(_summary(setup, loop.total))
+        say(_summarize_run(setup, loop.total))
         loop.run()
         if progress := describe_second_half_with_advice(steps.gain):
             say(progress)
@@ -113,7 +113,7 @@ class RecordRun(PreparedRun):
         say(t("Done: {output}/final is a plain Hugging Face model.", setup.config.output))
 
 
-class RecordSteps:
+class OfflineSteps:
     """The step source of offline training. Records are reshuffled in every epoch."""
 
     early_stop = None
@@ -122,7 +122,7 @@ class RecordSteps:
     def __init__(
         self,
         job: Job,
-        learner: Stepper,
+        learner: BaseLearner,
         records: Sequence[Any],
         held_out: Sequence[Any],
         prompts: Mapping[str, str],
@@ -142,7 +142,7 @@ class RecordSteps:
         self.held_out = held_out
         self.prompts = prompts
         self.save_model = save_model
-        self.cursor = Cursor()
+        self.cursor = DataCursor()
         total = steps_per_epoch(len(records), self.config.prompts_per_step) * self.config.epochs
         self.total = min(total, self.config.max_steps or total)
         epoch = min(total // self.config.epochs, self.total)
@@ -157,11 +157,11 @@ class RecordSteps:
         self.gain: Mapping[str, float] = {}
         """The gain in accuracy over the second half of that epoch."""
 
-    def steps(self, done: int) -> Iterator[tuple[int, Step]]:
+    def steps(self, done: int) -> Iterator[tuple[int, StepResult]]:
         """Take the steps after the first `done`. A step with a non-finite loss counts, and is not repeated."""
         records = self.records
         config = self.config
-        batches = steps(len(records), config.prompts_per_step, config.epochs, config.seed, self.cursor)
+        batches = iterate_step_indices(len(records), config.prompts_per_step, config.epochs, config.seed, self.cursor)
         for index, (chosen, cursor) in zip(range(done, self.total), batches, strict=False):
             if index in self.halves and index != self.evaluated:
                 self.evaluate(index)
@@ -182,13 +182,15 @@ class RecordSteps:
             self.at_half = accuracies
             self.gain = {}
         elif accuracies:
-            self.gain = second_half_gain(self.at_half, accuracies, self.prompts)
+            self.gain = compute_second_half_gain(self.at_half, accuracies, self.prompts)
         shares = self.learner.loss_shares
         if self.job.world.first and shares:
             by_prompt: dict[str, float] = {}
             for record, share in shares.items():
                 by_prompt[self.prompts[record]] = by_prompt.get(self.prompts[record], 0.0) + share
-            replace_file(self.job.output / HELD_OUT_FILE, json.dumps({"step": done, "loss_shares": by_prompt}).encode())
+            write_atomically(
+                self.job.output / HELD_OUT_FILE, json.dumps({"step": done, "loss_shares": by_prompt}).encode()
+            )
         return {**metrics, **self._accuracy_interval(metrics), **self.gain, "records": len(self.held_out)}
 
     def _accuracy_interval(self, metrics: Mapping[str, float]) -> dict[str, float]:
@@ -214,10 +216,10 @@ class RecordSteps:
         # Checkpoints of earlier releases have neither of these keys.
         self.at_half = state.get("at_half", {})
         self.gain = state.get("gain", {})
-        self.cursor = Cursor(**{name: state[name] for name in asdict(self.cursor)})
+        self.cursor = DataCursor(**{name: state[name] for name in asdict(self.cursor)})
 
 
-def save_final(setup: Setup, console: Console, output: Path) -> None:
+def save_final_model(setup: OfflineSetup, console: Console, output: Path) -> None:
     """Write the final model. A reward model's scores are first normalized as `method.normalise` specifies."""
     model = setup.learner.model
     config = setup.config
@@ -229,23 +231,23 @@ def save_final(setup: Setup, console: Console, output: Path) -> None:
         scoring = model.scoring
         line = "Scores of {data} had mean {mean:.4f} and deviation {std:.4f}: they now have 0 and 1."
         console.print(t(line, scoring.fitted_on, scoring.mean, scoring.std), soft_wrap=True)
-    whole = in_one_piece(model)
+    whole = gather_full_model(model)
     if whole is None:
         return
     if isinstance(model, RewardModel) and isinstance(whole, RewardModel):
         whole.scoring = model.scoring
-    with explained("writing the final model", output / FINAL):
+    with explain_io_errors("writing the final model", output / FINAL):
         save_model(whole, setup.tokenizer, output / FINAL)
 
 
-def too_long(data: formats.Dataset, max_length: int) -> Iterator[str]:
+def describe_length_losses(data: formats.Dataset, max_length: int) -> Iterator[str]:
     """Yield warnings if `max_length` drops or truncates more than `MAX_LOST_SHARE` of the records or responses."""
     dropped = data.dropped_by_reason().get("prompt_too_long", 0)
-    if dropped > LOST * data.rows:
+    if dropped > MAX_LOST_SHARE * data.rows:
         text = "{n} of {all} records are not trained on: their prompts alone fill max_length={most}. Raise it."
         yield t(text, dropped, data.rows, max_length)
     responses = sum(len(record.responses) for record in data.tokenized)
-    if data.truncated > LOST * responses:
+    if data.truncated > MAX_LOST_SHARE * responses:
         text = (
             "{n} of {all} responses are learned without their end: they are longer than max_length={most} allows. "
             "Raise it."
@@ -253,7 +255,7 @@ def too_long(data: formats.Dataset, max_length: int) -> Iterator[str]:
         yield t(text, data.truncated, responses, max_length)
 
 
-def _summary(setup: Setup, total: int) -> str:
+def _summarize_run(setup: OfflineSetup, total: int) -> str:
     """Return the summary that is printed before training."""
     config = setup.config
     tokenized = setup.train.tokenized

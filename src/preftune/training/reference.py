@@ -15,8 +15,8 @@ from preftune.data.packing.batch import Batch
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
-from preftune.runs.shards import local
-from preftune.training.sharding import exchanged, is_sharded, open_everywhere
+from preftune.runs.shards import to_local_tensor
+from preftune.training.sharding import is_sharded, load_distributed_model, swap_sharded_weights
 
 T = TypeVar("T")
 Reference = Callable[[Batch], Tensor]
@@ -57,7 +57,7 @@ def make_reference(
     def open_reference(device: torch.device) -> LanguageModel:
         return open_policy(config.reference or config.model, compute=backbone.compute, device=device, frozen=True)
 
-    reference = open_everywhere(open_reference, world, "full" if is_sharded(policy) else "none")
+    reference = load_distributed_model(open_reference, world, "full" if is_sharded(policy) else "none")
     if backbone.proven and type(reference.hf) is type(policy.hf):  # the same architecture handles images the same way
         reference.backbone.use_packed(backbone.packed)
         reference.backbone.proven = True
@@ -88,10 +88,10 @@ class MovingReference:
         self.model.eval()
         try:
             if is_sharded(self.model):  # functional_call cannot replace sharded weights
-                with exchanged(self.model, self.policy, self.tensors):
+                with swap_sharded_weights(self.model, self.policy, self.tensors):
                     return function(self.model, batch)
             weights = {f"model.{name}": tensor for name, tensor in self.tensors.items()}
-            result: T = torch.func.functional_call(_Applied(self.model, function), weights, (batch,))
+            result: T = torch.func.functional_call(_FunctionModule(self.model, function), weights, (batch,))
             return result
         finally:
             self.model.train(training)
@@ -101,10 +101,10 @@ class MovingReference:
         """Set reference <- mix * policy + (1 - mix) * reference if a multiple of `every` is in (before, done]."""
         if done // self.every > before // self.every:
             for name, tensor in self.tensors.items():
-                local(tensor).lerp_(local(self.policy[name]), self.mix)
+                to_local_tensor(tensor).lerp_(to_local_tensor(self.policy[name]), self.mix)
 
 
-class _Applied(nn.Module):
+class _FunctionModule(nn.Module):
     """Wraps a function of a model as a module, so that `functional_call` can replace the weights."""
 
     def __init__(self, model: LanguageModel, function: Callable[[LanguageModel, Batch], Any]) -> None:
@@ -131,10 +131,10 @@ class RunningAverage:
     def follow(self, before: int, done: int) -> None:
         """Update the average after a step."""
         for name, tensor in self.tensors.items():
-            local(tensor).lerp_(local(self.parameters[name]), 1 - self.decay)
+            to_local_tensor(tensor).lerp_(to_local_tensor(self.parameters[name]), 1 - self.decay)
 
     @torch.no_grad()
     def install(self) -> None:
         """Replace the weights by the average."""
         for name, tensor in self.tensors.items():
-            local(self.parameters[name]).copy_(local(tensor))
+            to_local_tensor(self.parameters[name]).copy_(to_local_tensor(tensor))

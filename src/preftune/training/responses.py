@@ -11,21 +11,21 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.runs.directory import RESPONSES_FILE
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from preftune.runs.job import Job
 from preftune.sampling.draw import Sampler
-from preftune.sampling.engine import Engine
+from preftune.sampling.engine import LocalEngine
 from preftune.sampling.samples import Sample
-from preftune.sampling.sampling import Sampling
-from preftune.training.environments.conversations import Conversations, transcript
+from preftune.sampling.sampling import SamplingParams
+from preftune.training.environments.conversations import ConversationSampler, format_transcript
 from preftune.training.environments.environment import Environment
-from preftune.training.sharding import in_one_piece
+from preftune.training.sharding import gather_full_model
 
-NEW_TOKENS = 96
+MAX_NEW_TOKENS = 96
 """Maximum response length. The responses are for reading, not for metrics."""
 
 
-class ShownResponses:
+class ExampleResponseLogger:
     """Logs the policy's greedy responses to the first distinct prompts of `held_out`, or else of `records`.
 
     With an `environment`, the responses are multi-turn conversations.
@@ -47,7 +47,7 @@ class ShownResponses:
         self.environment = environment
         room = job.config.max_length
         if isinstance(model, LanguageModel):  # max_length may exceed the context window for generation
-            room = min(room, Engine(model, tokenizer.turn_ends).window or room)
+            room = min(room, LocalEngine(model, tokenizer.turn_ends).window or room)
         prompts: dict[str, Example] = {}
         for example in held_out or records:
             if len(prompts) == job.config.show_responses or isinstance(model, RewardModel):
@@ -65,18 +65,21 @@ class ShownResponses:
         """
         if not self.examples or not isinstance(self.model, LanguageModel):
             return
-        model = in_one_piece(self.model, everywhere=True, to_sample=True)
+        model = gather_full_model(self.model, everywhere=True, to_sample=True)
         if self.job.directory is None or model is None:
             return
         model.eval()
         prompts = [self.tokenizer.encode_prompt(example.prompt, example.tools) for example in self.examples]
-        sampler: Sampler = Engine(model, self.tokenizer.turn_ends)
+        sampler: Sampler = LocalEngine(model, self.tokenizer.turn_ends)
         if self.environment is not None:
-            sampler = Conversations(
+            sampler = ConversationSampler(
                 sampler, self.tokenizer, self.environment, self.examples, self.job.config.max_length
             )
         generated = sampler.generate(
-            prompts, 1, Sampling(NEW_TOKENS, temperature=0.0), should_stop=lambda: self.job.stop.requested is not None
+            prompts,
+            1,
+            SamplingParams(MAX_NEW_TOKENS, temperature=0.0),
+            should_stop=lambda: self.job.stop.requested is not None,
         )
         samples = {sample.prompt: sample for sample in generated}
         if len(samples) < len(prompts):
@@ -86,9 +89,9 @@ class ShownResponses:
 
     def _text(self, example: Example, sample: Sample) -> str:
         if sample.dialogue:
-            text = transcript(sample.dialogue.messages)
+            text = format_transcript(sample.dialogue.messages)
         else:
-            text = self.tokenizer.sampled_text(example.prompt, sample.ids)
+            text = self.tokenizer.decode_sample(example.prompt, sample.ids)
         return text if sample.finish == "stop" else text + " …"
 
 
@@ -111,6 +114,6 @@ def write_responses(
             else:
                 response[when] = per_example[number]
         responses.append(response)
-    replace_file(
+    write_atomically(
         file, json.dumps({"held_out": held_out, "responses": responses}, ensure_ascii=False, indent=1).encode()
     )

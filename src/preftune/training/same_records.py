@@ -15,16 +15,16 @@ from preftune.config.choices import OnError
 from preftune.config.run import RunConfig
 from preftune.data.dataset import Dataset
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.order import steps
+from preftune.data.packing.order import iterate_step_indices
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.data.tables.columns import Columns, as_option
+from preftune.data.tables.columns import Columns, format_columns_option
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import Method, RecordLoss
 from preftune.runs.begun import ResumeState
 from preftune.runs.checkpoint import read_state, saved_steps, step_path
 from preftune.runs.directory import CHECKPOINTS
-from preftune.training.usable import read_records
+from preftune.training.usable import read_method_records
 
 
 def require_same_records(
@@ -43,7 +43,7 @@ def require_same_records(
         return
     done = checkpoints[-1]
     recorded_tokens = read_state(step_path(folder, done))["progress"]["tokens"]
-    current_tokens = _tokens(read.tokenized, config, done)
+    current_tokens = _count_step_tokens(read.tokenized, config, done)
     if recorded_tokens == current_tokens:
         return
     what = (
@@ -53,34 +53,40 @@ def require_same_records(
     remedy = t("Undo what changed in the data")
     candidates = [columns for line in read.account.questions for columns in getattr(line, "options", ())]
     for columns in candidates:
-        if _tokens(_read(method, config, tokenizer, columns, resume), config, done) == recorded_tokens:
+        if (
+            _count_step_tokens(_read_with_columns(method, config, tokenizer, columns, resume), config, done)
+            == recorded_tokens
+        ):
             remedy = t(
-                "An earlier release read the table in another way. To go on so, add {option}", as_option(columns)
+                "An earlier release read the table in another way. To go on so, add {option}",
+                format_columns_option(columns),
             )
             break
     fix = t("{way}, or begin anew with restart=true", remedy)
     raise UserError(t(what, done, recorded_tokens, current_tokens), where=config.output, fix=fix)
 
 
-def _tokens(records: Sequence[TokenizedRecord], config: RunConfig, done: int) -> int:
+def _count_step_tokens(records: Sequence[TokenizedRecord], config: RunConfig, done: int) -> int:
     """Count the tokens of the first `done` steps."""
-    chosen = islice(steps(len(records), config.prompts_per_step, config.epochs, config.seed), done)
+    chosen = islice(iterate_step_indices(len(records), config.prompts_per_step, config.epochs, config.seed), done)
     return sum(records[number].tokens for step, _ in chosen for number in step)
 
 
-def _read(
+def _read_with_columns(
     method: Method, config: RunConfig, tokenizer: ChatTokenizer, columns: Columns, resume: ResumeState
 ) -> Sequence[TokenizedRecord]:
     """Read and tokenize the training records with these columns. Return none if that fails."""
     config = config.model_copy(update={"data": config.data.model_copy(update={"columns": dict(columns)})})
     assert method.loss is not None
     with suppress(UserError):
-        data = read_records(method, config, resume)[0]
-        return tokenise(data, tokenizer, method.loss, config.method, config.max_length, on_error="skip").tokenized
+        data = read_method_records(method, config, resume)[0]
+        return tokenize_for_loss(
+            data, tokenizer, method.loss, config.method, config.max_length, on_error="skip"
+        ).tokenized
     return ()
 
 
-def tokenise(
+def tokenize_for_loss(
     read: Dataset,
     tokenizer: ChatTokenizer,
     loss: RecordLoss,

@@ -14,7 +14,7 @@ import torch
 from preftune.config.choices import OnError
 from preftune.config.rollout import EngineName, SamplingRunConfig
 from preftune.config.run import RunConfig
-from preftune.data.dataset import SKIP, Dataset, may_drop
+from preftune.data.dataset import SKIP_HINT, Dataset, may_drop_rows
 from preftune.data.held_out import Splits, describe_leaks
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import PromptImages
@@ -24,23 +24,23 @@ from preftune.judges.answers import final_answer
 from preftune.language import t
 from preftune.methods import Method, RecordLoss
 from preftune.models import load
-from preftune.models.layout import require_divisible
+from preftune.models.layout import require_sequence_parallel_support
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.models.vision import prove_images
+from preftune.models.vision import verify_image_packing
 from preftune.runs.begun import ResumeState
 from preftune.runs.device import compute_dtype, seed_everything
 from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner
-from preftune.training.memory import adapter_fits
+from preftune.training.memory import lora_replica_fits
 from preftune.training.reference import RunningAverage, make_reference
-from preftune.training.same_records import require_same_records, tokenise
-from preftune.training.sharding import open_everywhere
-from preftune.training.usable import read_records
+from preftune.training.same_records import require_same_records, tokenize_for_loss
+from preftune.training.sharding import load_distributed_model
+from preftune.training.usable import read_method_records
 
 
 @dataclass
-class Setup:
+class OfflineSetup:
     """Everything a run needs before its first step."""
 
     method: Method
@@ -59,7 +59,7 @@ class Setup:
     notices: list[str]
 
 
-def require_settings(loss: RecordLoss, config: RunConfig, uses_reference: bool) -> None:
+def validate_loss_settings(loss: RecordLoss, config: RunConfig, uses_reference: bool) -> None:
     """Raise UserError if the loss cannot work with these settings."""
     if config.lora is not None and config.lora.dropout and uses_reference:
         what = "dropout would make policy and reference differ before training"
@@ -82,13 +82,15 @@ def require_settings(loss: RecordLoss, config: RunConfig, uses_reference: bool) 
         )
 
 
-def require_whole_images(config: RunConfig, images: Sequence[PromptImages | None]) -> None:
+def reject_sequence_parallel_images(config: RunConfig, images: Sequence[PromptImages | None]) -> None:
     """Raise UserError if sequence parallelism is enabled and some prompts have images."""
     if config.sequence_parallel > 1 and any(image is not None for image in images):
         raise UserError("processes can share texts, but no images", where="sequence_parallel", fix="Leave it out.")
 
 
-def training_tokenizer(source: load.ModelSource, config: RunConfig, resume: ResumeState | None = None) -> ChatTokenizer:
+def load_training_tokenizer(
+    source: load.ModelSource, config: RunConfig, resume: ResumeState | None = None
+) -> ChatTokenizer:
     """Load the tokenizer of the model to train, with the chat template and prompt format of the config."""
     data = config.data
     resume = resume or ResumeState.read(config)
@@ -100,18 +102,20 @@ def training_tokenizer(source: load.ModelSource, config: RunConfig, resume: Resu
     return tokenizer
 
 
-def find_model(config: RunConfig, resume: ResumeState | None = None) -> tuple[load.ModelSource, ChatTokenizer]:
+def locate_model_and_tokenizer(
+    config: RunConfig, resume: ResumeState | None = None
+) -> tuple[load.ModelSource, ChatTokenizer]:
     """Locate the model to train and load its tokenizer. Raises UserError for an unusable model or reference model."""
-    source = load.locate(config.model)
+    source = load.locate_model(config.model)
     if config.sequence_parallel > 1:
-        require_divisible(source, config.sequence_parallel)
-    tokenizer = training_tokenizer(source, config, resume)
+        require_sequence_parallel_support(source, config.sequence_parallel)
+    tokenizer = load_training_tokenizer(source, config, resume)
     if config.reference:
-        load.require_same_tokens(load.locate(config.reference), tokenizer, "reference model")
+        load.require_same_tokens(load.locate_model(config.reference), tokenizer, "reference model")
     return source, tokenizer
 
 
-def window_of(source: load.ModelSource, engine: EngineName) -> float:
+def get_context_window(source: load.ModelSource, engine: EngineName) -> float:
     """Return the engine's context window for prompt plus response, or infinity if it is unknown before the run.
 
     vLLM has its own limit, which can be larger than the one in the model's config.
@@ -123,7 +127,7 @@ def window_of(source: load.ModelSource, engine: EngineName) -> float:
     return getattr(load.read_config(source.plain).get_text_config(), "max_position_embeddings", None) or math.inf
 
 
-def about_lr(config: RunConfig) -> list[str]:
+def describe_default_lr(config: RunConfig) -> list[str]:
     """Return a notice if the learning rate is the LoRA default."""
     if config.lora is None or config.lr != type(config).lora_lr() or "lr" in config.model_fields_set:
         return []
@@ -134,24 +138,24 @@ def about_lr(config: RunConfig) -> list[str]:
     return [t(line, config.lr)]
 
 
-def usable_prompts(
+def select_usable_prompts(
     splits: Splits, tokenizer: ChatTokenizer, config: SamplingRunConfig
 ) -> tuple[list[Example], list[Example], list[str]]:
     """Return the training and held-out prompts that can be rendered and scored, and notices for the user."""
     notices = [*splits.notices, *describe_leaks(splits, config.model)]
-    notices += [*tokenizer.learn_template(splits.train.examples), *about_lr(config)]
+    notices += [*tokenizer.learn_template(splits.train.examples), *describe_default_lr(config)]
     prompts, refused = tokenizer.readable(splits.train.examples, config.data.on_error)
-    prompts, unanswered = with_answers(prompts, config, config.data.on_error)
-    notices += [*refused, *unanswered, *tokenizer.about_prompts(prompts)]
+    prompts, unanswered = drop_prompts_without_answers(prompts, config, config.data.on_error)
+    notices += [*refused, *unanswered, *tokenizer.describe_prompt_handling(prompts)]
     if splits.held_out is None:
         return prompts, [], notices
     on_error = (config.eval_data or config.data).on_error
     held_out, refused = tokenizer.readable(splits.held_out.examples, on_error)
-    held_out, unanswered = with_answers(held_out, config, on_error)
+    held_out, unanswered = drop_prompts_without_answers(held_out, config, on_error)
     return prompts, held_out, [*notices, *refused, *unanswered]
 
 
-def with_answers(
+def drop_prompts_without_answers(
     prompts: list[Example], config: SamplingRunConfig, on_error: OnError
 ) -> tuple[list[Example], list[str]]:
     """Drop prompts without a reference answer if a judge needs one. Return the rest, and a notice.
@@ -166,8 +170,8 @@ def with_answers(
     what = t(
         "{n:,} of {all:,} prompts have no answer with which `final_answer` could compare", len(without), len(prompts)
     )
-    if not may_drop(len(without), len(prompts), on_error):
-        raise UserError(what, where=without[0], fix=t("Add it as `reference_answer`, or {skip}.", SKIP))
+    if not may_drop_rows(len(without), len(prompts), on_error):
+        raise UserError(what, where=without[0], fix=t("Add it as `reference_answer`, or {skip}.", SKIP_HINT))
     return kept, [t("{what}, and are left out: {places}.", what, abbreviate_list(without))]
 
 
@@ -177,27 +181,29 @@ def abbreviate_list(items: Sequence[str], limit: int = 3) -> str:
     return text + " ..." if len(items) > limit else text
 
 
-def other_inputs(config: RunConfig) -> dict[str, str]:
+def hash_reference_and_template(config: RunConfig) -> dict[str, str]:
     """Return the SHA-256 of the reference model and the chat template, if the config names them."""
     hashes = {}
     if config.reference:
-        hashes[config.reference] = load.fingerprint(load.locate(config.reference))
+        hashes[config.reference] = load.hash_model_files(load.locate_model(config.reference))
     if config.chat_template:
         hashes[config.chat_template] = hashlib.sha256(Path(config.chat_template).read_bytes()).hexdigest()
     return hashes
 
 
-def set_up(method: Method, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> Setup:
+def set_up_run(method: Method, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> OfflineSetup:
     """Read and tokenize the data, then load the models. Raises UserError for every error detectable before training."""
     assert method.loss is not None
     loss = method.loss
     uses_reference = method.reference(config.method)
-    require_settings(loss, config, uses_reference)
+    validate_loss_settings(loss, config, uses_reference)
     resume = resume or ResumeState.read(config)
-    train_read, held_read, notices = read_records(method, config, resume)
-    source, tokenizer = find_model(config, resume)
+    train_read, held_read, notices = read_method_records(method, config, resume)
+    source, tokenizer = locate_model_and_tokenizer(config, resume)
     template_notices = tokenizer.learn_template(train_read.examples)
-    encode = partial(tokenise, tokenizer=tokenizer, loss=loss, options=config.method, max_length=config.max_length)
+    encode = partial(
+        tokenize_for_loss, tokenizer=tokenizer, loss=loss, options=config.method, max_length=config.max_length
+    )
     train = encode(train_read, on_error=config.data.on_error)
     require_same_records(method, config, tokenizer, train, resume)
     records = list(train.tokenized)
@@ -205,18 +211,24 @@ def set_up(method: Method, config: RunConfig, world: Processes, resume: ResumeSt
     if held_read:
         held_out = encode(held_read, on_error=(config.eval_data or config.data).on_error, held_out=True)
         records += held_out.tokenized
-    require_whole_images(config, [record.images for record in records])
+    reject_sequence_parallel_images(config, [record.images for record in records])
     seed_everything(config.seed)
     compute = compute_dtype(config.precision, world.device)
     advice = loss.advise(train.tokenized, config.method)
 
     def open_verified(device: torch.device) -> LanguageModel | RewardModel:
-        model = open_model(loss, config, source, compute, device)
-        prove_images(model.backbone, [record.images for record in records])
+        model = load_trainable_model(loss, config, source, compute, device)
+        verify_image_packing(model.backbone, [record.images for record in records])
         return model
 
-    model = open_everywhere(open_verified, world, config.shard, lambda: adapter_fits(config, compute, world.device))
-    notices += [*tokenizer.about_prompts(train_read.examples), *template_notices, *about_lr(config)]
+    model = load_distributed_model(
+        open_verified, world, config.shard, lambda: lora_replica_fits(config, compute, world.device)
+    )
+    notices += [
+        *tokenizer.describe_prompt_handling(train_read.examples),
+        *template_notices,
+        *describe_default_lr(config),
+    ]
     if advice:
         notices.append(advice)
     notices += model.backbone.notices
@@ -237,12 +249,22 @@ def set_up(method: Method, config: RunConfig, world: Processes, resume: ResumeSt
         assert isinstance(model, LanguageModel)
         learner.reference = make_reference(config, model, learner.parameters, world)
     inputs = (train_read.examples, train, held_out)
-    return Setup(
-        method, loss, config, world, source, tokenizer, *inputs, learner, compute, load.fingerprint(source), notices
+    return OfflineSetup(
+        method,
+        loss,
+        config,
+        world,
+        source,
+        tokenizer,
+        *inputs,
+        learner,
+        compute,
+        load.hash_model_files(source),
+        notices,
     )
 
 
-def open_model(
+def load_trainable_model(
     loss: RecordLoss, config: RunConfig, source: load.ModelSource, compute: torch.dtype, device: torch.device
 ) -> LanguageModel | RewardModel:
     """Load the policy or reward model that the loss trains."""

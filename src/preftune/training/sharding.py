@@ -20,20 +20,20 @@ from transformers import PreTrainedModel
 from transformers.utils import output_capturing
 
 from preftune.errors import UserError
-from preftune.models.cpu.layers import run_own_code
-from preftune.models.fused import fuse
+from preftune.models.cpu.layers import restore_original_layers
+from preftune.models.fused import enable_fused_kernels
 from preftune.models.policy import Backbone
-from preftune.models.vision import parts_beside_text
-from preftune.runs.device import memory
+from preftune.models.vision import find_non_text_modules
+from preftune.runs.device import get_memory_info
 from preftune.runs.distributed import Processes
-from preftune.runs.shards import full, local
+from preftune.runs.shards import to_full_tensor, to_local_tensor
 
 M = TypeVar("M", bound=nn.Module)
-FORWARDS = ("states", "with_logprobs", "token_scores", "outputs", "values")
+FORWARD_METHODS = ("states", "with_logprobs", "token_scores", "outputs", "values")
 """Methods other than `forward` that use a model's weights, and so need FSDP's hooks."""
 
 
-def open_everywhere(
+def load_distributed_model(
     open_model: Callable[[torch.device], M], world: Processes, shard: str, fits: Callable[[], bool] = lambda: False
 ) -> M:
     """Load a model with `open_model(device)` and shard or replicate it over all processes.
@@ -51,9 +51,9 @@ def open_everywhere(
         opened.append(open_model(torch.device("cpu")))
         if not all(p.is_floating_point() for p in opened[0].parameters()):
             return None
-        return _structure(opened[0])
+        return _copy_to_meta(opened[0])
 
-    structure = world.share_result(structure_of_opened)
+    structure = world.broadcast_result(structure_of_opened)
     if structure is None:
         opened.clear()
         torch.set_rng_state(rng_state)  # new weights must be initialized identically on every rank
@@ -62,8 +62,8 @@ def open_everywhere(
         if isinstance(part, PreTrainedModel):  # transformers registers this only in the process that loads a model
             output_capturing._CAN_RECORD_REGISTRY[part] = part._can_record_outputs
     if world.device.type != "cpu":
-        run_own_code(structure)
-        fuse(structure, world.device)
+        restore_original_layers(structure)
+        enable_fused_kernels(structure, world.device)
     model = copy.deepcopy(structure)
     sources = {}
     if opened:
@@ -76,9 +76,9 @@ def open_everywhere(
         dist.broadcast(value, 0)
         return value
 
-    large = shard == "auto" and _bytes_to_train(model) > memory(world.device)[1] / 2
+    large = shard == "auto" and _bytes_to_train(model) > get_memory_info(world.device)[1] / 2
     if not world.share(shard == "full" or (large and world.first and not fits())):
-        _fill(model, receive)
+        _materialize_parameters(model, receive)
         return model.to(world.device)
     _apply_fsdp(model, world, receive)
     setattr(model, "structure", (structure,))  # noqa: B010  (in a tuple, so that it is not registered as a submodule)
@@ -91,12 +91,12 @@ def _apply_fsdp(model: nn.Module, world: Processes, receive: Callable[[nn.Parame
     vision_modules: set[nn.Module] = set()
     for module in model.modules():
         if isinstance(module, Backbone):
-            vision_modules.update(parts_beside_text(module.hf).values())
-    parts: list[nn.Module] = [*dict.fromkeys(_layers(model, vision_modules)), model]
+            vision_modules.update(find_non_text_modules(module.hf).values())
+    parts: list[nn.Module] = [*dict.fromkeys(_iter_layers(model, vision_modules)), model]
     frozen = not any(p.requires_grad for p in model.parameters())
     compute = cast(Any, model).backbone.compute
     for part in parts:
-        _fill(part, receive)
+        _materialize_parameters(part, receive)
         # Embeddings and head stay gathered for the backward pass, in fp32. Layers are gathered in the compute dtype.
         is_layer = part is not model
         precision = MixedPrecisionPolicy(compute if is_layer else None, torch.float32, cast_forward_inputs=False)
@@ -115,7 +115,7 @@ def _apply_fsdp(model: nn.Module, world: Processes, receive: Callable[[nn.Parame
             part.set_reduce_scatter_unused_params(True, recurse=False)
     # The warning is harmless, because no loss modifies its inputs in place.
     warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view tensor")
-    for name in FORWARDS:
+    for name in FORWARD_METHODS:
         if hasattr(model, name):
             register_fsdp_forward_method(model, name)
 
@@ -125,13 +125,13 @@ def is_sharded(model: nn.Module) -> bool:
     return isinstance(model, FSDPModule)
 
 
-def release(model: nn.Module) -> None:
+def free_gathered_weights(model: nn.Module) -> None:
     """Free the gathered weights left by a forward pass without backward. They would hide updates of the shards."""
     if isinstance(model, FSDPModule):
         model.reshard()
 
 
-def in_one_piece(model: M, *, everywhere: bool = False, to_sample: bool = False) -> M | None:
+def gather_full_model(model: M, *, everywhere: bool = False, to_sample: bool = False) -> M | None:
     """Gather a sharded model into a full copy: on rank 0's CPU (None elsewhere), or `everywhere` on each device.
 
     Every process must call it. A model that is not sharded is returned as is. With `to_sample`, the weights of linear
@@ -140,32 +140,32 @@ def in_one_piece(model: M, *, everywhere: bool = False, to_sample: bool = False)
     wanted = everywhere or not dist.is_initialized() or dist.get_rank() == 0
     if not is_sharded(model):
         return model if wanted else None
-    release(model)
+    free_gathered_weights(model)
     whole: M = copy.deepcopy(cast(Any, model).structure[0])
     linear = {module.weight for module in whole.modules() if isinstance(module, nn.Linear)}
     linear -= {module.weight for module in whole.modules() if isinstance(module, nn.Embedding)}
     values: dict[nn.Parameter, Tensor] = {}
     for empty, part in zip(whole.parameters(), model.parameters(), strict=True):
-        value = full(part.detach())
+        value = to_full_tensor(part.detach())
         if to_sample and empty in linear:
             value = value.to(cast(Any, model).backbone.compute)
         if wanted:
             values[empty] = value if everywhere else value.cpu()
     if not wanted:
         return None
-    _fill(whole, values.__getitem__)
+    _materialize_parameters(whole, values.__getitem__)
     return whole.to(next(iter(values.values())).device)
 
 
 @contextmanager
-def exchanged(model: nn.Module, weights: dict[str, Tensor], others: dict[str, Tensor]) -> Iterator[None]:
+def swap_sharded_weights(model: nn.Module, weights: dict[str, Tensor], others: dict[str, Tensor]) -> Iterator[None]:
     """Swap the values of a sharded model's `weights` and `others` for the duration of the block."""
 
     def exchange() -> None:
-        release(model)
+        free_gathered_weights(model)
         for name, other in others.items():
-            ours = local(weights[name].detach())
-            theirs = local(other)
+            ours = to_local_tensor(weights[name].detach())
+            theirs = to_local_tensor(other)
             before = ours.clone()
             ours.copy_(theirs)
             theirs.copy_(before)
@@ -182,7 +182,7 @@ def exchanged(model: nn.Module, weights: dict[str, Tensor], others: dict[str, Te
 # --- structure and weights ---
 
 
-def _structure(model: M) -> M:
+def _copy_to_meta(model: M) -> M:
     """Copy the model to the meta device, without the forward hooks of transformers, which cannot be pickled."""
     empties = {id(p): nn.Parameter(torch.empty_like(p, device="meta"), p.requires_grad) for p in model.parameters()}
     structure = copy.deepcopy(model, empties)
@@ -194,7 +194,7 @@ def _structure(model: M) -> M:
     return structure
 
 
-def _fill(part: nn.Module, value_of: Callable[[nn.Parameter], Tensor]) -> None:
+def _materialize_parameters(part: nn.Module, value_of: Callable[[nn.Parameter], Tensor]) -> None:
     """Replace each meta parameter by one that holds `value_of(parameter)`, preserving tied weights."""
     filled: dict[nn.Parameter, nn.Parameter] = {}
     for module in part.modules():
@@ -205,7 +205,7 @@ def _fill(part: nn.Module, value_of: Callable[[nn.Parameter], Tensor]) -> None:
                 module._parameters[name] = filled[empty]
 
 
-def _layers(module: nn.Module, without: Container[nn.Module]) -> Iterator[nn.Module]:
+def _iter_layers(module: nn.Module, without: Container[nn.Module]) -> Iterator[nn.Module]:
     """Yield the layers of every submodel: the members of its outermost ModuleLists, except inside `without`."""
     for child in module.children():
         if child in without:
@@ -213,7 +213,7 @@ def _layers(module: nn.Module, without: Container[nn.Module]) -> Iterator[nn.Mod
         if isinstance(child, nn.ModuleList):
             yield from child
         else:
-            yield from _layers(child, without)
+            yield from _iter_layers(child, without)
 
 
 def _bytes_to_train(model: nn.Module) -> int:

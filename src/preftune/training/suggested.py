@@ -9,11 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from preftune.config.model_name import SMALL
+from preftune.config.model_name import SMALL_MODEL
 
-FOR_FEW: Mapping[str, str] = {"lora": "{}", "epochs": "4", "prompts_per_step": "4", "tokens_per_microbatch": "2048"}
+SMALL_DATA_SETTINGS: Mapping[str, str] = {
+    "lora": "{}",
+    "epochs": "4",
+    "prompts_per_step": "4",
+    "tokens_per_microbatch": "2048",
+}
 """Settings for 50 to 500 annotations, on a computer without a large GPU."""
-FOR_TONE: Mapping[str, str] = {"lr": "3e-4", "method.sft_weight": "1"}
+TONE_SETTINGS: Mapping[str, str] = {"lr": "3e-4", "method.sft_weight": "1"}
 """DPO alone learns to rank off-policy answers but keeps its writing style. An SFT term also teaches their tone."""
 COMPARISONS = 100
 """Number of comparisons in a typical run."""
@@ -21,7 +26,7 @@ WORDS = 200
 """Words in the question and both answers of a typical comparison."""
 TOKENS = 256
 """Tokens in the question and both answers of a typical comparison."""
-SETTINGS = [f"{name}={value}" for name, value in {**FOR_FEW, **FOR_TONE}.items()]
+SETTINGS = [f"{name}={value}" for name, value in {**SMALL_DATA_SETTINGS, **TONE_SETTINGS}.items()]
 
 
 @dataclass(frozen=True)
@@ -40,7 +45,7 @@ class Model:
     licence: str = "Apache 2.0"
 
 
-SIZES = (
+SIZE_KEYS = (
     "hidden_size",
     "intermediate_size",
     "num_hidden_layers",
@@ -49,7 +54,7 @@ SIZES = (
     "vocab_size",
 )
 MODELS = (
-    Model(SMALL, "SmolLM2 135M", 134_515_008, 269_060_552, (576, 1536, 30, 9, 3, 49152), english=True),
+    Model(SMALL_MODEL, "SmolLM2 135M", 134_515_008, 269_060_552, (576, 1536, 30, 9, 3, 49152), english=True),
     Model(
         "HuggingFaceTB/SmolLM2-360M-Instruct",
         "SmolLM2 360M",
@@ -67,7 +72,7 @@ MODELS = (
 
 
 @dataclass(frozen=True)
-class Needs:
+class ModelRequirements:
     """Estimated time and memory of a typical run of a model on this machine."""
 
     name: str
@@ -77,50 +82,54 @@ class Needs:
     available: float
 
 
-def measured(models: Sequence[Model] = MODELS) -> list[Needs]:
+def estimate_requirements(models: Sequence[Model] = MODELS) -> list[ModelRequirements]:
     """Estimate the requirements of each model, as `preftune plan` does."""
     from transformers import AutoConfig
 
-    from preftune.config.file import load
+    from preftune.config.file import load_config
     from preftune.methods import DPO
-    from preftune.training.memory import typical
-    from preftune.training.plan import duration, expected, this_machine
+    from preftune.training.memory import make_typical_records
+    from preftune.training.plan import estimate_duration, estimate_process_memory, measure_local_machine
 
     needs = []
     machine = None
     with tempfile.TemporaryDirectory() as folder:
         for model in models:
             path = Path(folder, model.title)
-            AutoConfig.for_model(**architecture(model)).save_pretrained(path)
+            AutoConfig.for_model(**build_model_config(model)).save_pretrained(path)
             overrides = [f"model={json.dumps(str(path))}", "data=none", "output=none", f"max_length={TOKENS}"]
-            config = load(DPO.config, None, [*overrides, *SETTINGS])
-            machine = machine or this_machine(config)
-            size = expected(config, machine, typical(config))
-            steps, seconds = duration(config, machine, size, [*typical(config)(TOKENS)] * COMPARISONS)
-            needs.append(Needs(model.name, steps * seconds, size.total, machine.memory))
+            config = load_config(DPO.config, None, [*overrides, *SETTINGS])
+            machine = machine or measure_local_machine(config)
+            size = estimate_process_memory(config, machine, make_typical_records(config))
+            steps, seconds = estimate_duration(
+                config, machine, size, [*make_typical_records(config)(TOKENS)] * COMPARISONS
+            )
+            needs.append(ModelRequirements(model.name, steps * seconds, size.total, machine.memory))
     return needs
 
 
-def architecture(model: Model) -> dict[str, Any]:
+def build_model_config(model: Model) -> dict[str, Any]:
     """Return the model's `transformers` config as a dictionary."""
     kind = {"model_type": "llama"} if model.english else {"model_type": "qwen3", "head_dim": 128}
-    return {**kind, **dict(zip(SIZES, model.sizes, strict=True)), "tie_word_embeddings": model.parameters < 5e9}
+    return {**kind, **dict(zip(SIZE_KEYS, model.sizes, strict=True)), "tie_word_embeddings": model.parameters < 5e9}
 
 
-def speaking(language: str) -> list[Model]:
+def list_models_for_language(language: str) -> list[Model]:
     """Return the models that support a language, given as `en`, `zh` and so on."""
     return [model for model in MODELS if language == "en" or not model.english]
 
 
-def suggest(language: str, minutes: float, needs: Sequence[Needs]) -> list[tuple[Model, Needs]]:
+def suggest_models(
+    language: str, minutes: float, needs: Sequence[ModelRequirements]
+) -> list[tuple[Model, ModelRequirements]]:
     """Return the three best models that fit the time and memory, best first. The next larger ones fill any gap."""
     needs_by_name = {entry.name: entry for entry in needs}
-    rows = [(model, needs_by_name[model.name]) for model in speaking(language)]
-    fitting = [row for row in rows if fits(row[1], minutes)]
+    rows = [(model, needs_by_name[model.name]) for model in list_models_for_language(language)]
+    fitting = [row for row in rows if fits_time_and_memory(row[1], minutes)]
     too_large = [row for row in rows if row not in fitting]
     return [*reversed(fitting), *too_large][:3]
 
 
-def fits(needs: Needs, minutes: float) -> bool:
+def fits_time_and_memory(needs: ModelRequirements, minutes: float) -> bool:
     """Return whether a model trains within `minutes` and fits into memory."""
     return needs.seconds <= 60 * minutes and needs.memory <= needs.available

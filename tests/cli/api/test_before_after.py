@@ -10,13 +10,13 @@ import pytest
 from preftune.cli.api import before_after
 from preftune.cli.main import run
 from preftune.data import formats
-from preftune.data.held_out import split
-from preftune.data.lineage import from_ranges
+from preftune.data.held_out import split_examples
+from preftune.data.lineage import parse_id_ranges
 from preftune.evaluation.reports import side_by_side
 from preftune.feedback.database import open_database
-from preftune.feedback.judgements import counted
+from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import add_items, add_task
-from preftune.feedback.tasks import items_of
+from preftune.feedback.tasks import examples_to_items
 from preftune.runs.manifest import read_manifest
 from tests import tiny
 from tests.feedback.test_training import judged_project
@@ -50,7 +50,7 @@ def compare(folder: Path, *words: str, prompts: str = "held-out") -> side_by_sid
         )
         == 0
     )
-    found = side_by_side.read(folder / "out")
+    found = side_by_side.read_side_by_side(folder / "out")
     assert found is not None and found.finished
     return found
 
@@ -63,14 +63,16 @@ def test_a_model_is_asked_what_it_was_not_trained_on(
     formats.write(list(formats.read("sample:hh_pairs", limit=20).examples), data)
     train(tmp_path, data)
     measured = list[str]()
-    evaluate = before_after.evaluate
+    evaluate = before_after.evaluate_model
     monkeypatch.setattr(
-        before_after, "evaluate", lambda request, *rest: measured.append(request.precision) or evaluate(request, *rest)
+        before_after,
+        "evaluate_model",
+        lambda request, *rest: measured.append(request.precision) or evaluate(request, *rest),
     )
     found = compare(tmp_path, "--precision", "bf16")
     assert measured == ["fp32"], "rounding would hide what a short training changed"
     prompts = {formats.prompt_key(one) for one in formats.read(data).examples}
-    held_out = split(formats.read(data).examples, 0.2)[1]
+    held_out = split_examples(formats.read(data).examples, 0.2)[1]
     assert len(found.asked) == len(set(map(formats.prompt_key, held_out))) == found.written / 2 and found.models == (
         "model",
         "run",
@@ -98,13 +100,13 @@ def test_judgements_that_were_made_since_the_training_count_as_new(tmp_path: Pat
     train(tmp_path, f"feedback:{tmp_path / 'project'}")
     engine = open_database(str(tmp_path / "project"))
     manifest = read_manifest(tmp_path / "run")
-    learned = from_ranges(next(iter(manifest.judgements.values())))
-    said, _ = counted(engine)
+    learned = parse_id_ranges(next(iter(manifest.judgements.values())))
+    said, _ = load_valid_annotations(engine)
     seen = {json.dumps(one.item.prompt) for one in said if one.id in learned}
     add_items(
         engine,
         add_task(engine, "more", "pair"),
-        items_of(formats.read("sample:hh_pairs", limit=63).examples[60:], "pair"),
+        examples_to_items(formats.read("sample:hh_pairs", limit=63).examples[60:], "pair"),
     )
     found = compare(tmp_path, "--judge", "length")
     asked = {json.dumps(one.prompt) for one in found.asked}

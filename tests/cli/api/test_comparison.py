@@ -16,7 +16,7 @@ from transformers import AutoConfig, AutoModelForSequenceClassification
 import preftune
 from preftune.cli.api import compare as module
 from preftune.cli.api import remote
-from preftune.cli.compare import hollow
+from preftune.cli.compare import warn_of_degenerate_answers
 from preftune.cli.main import run
 from preftune.data import formats
 from preftune.errors import UserError
@@ -173,7 +173,7 @@ def test_a_model_behind_an_api_is_evaluated_as_a_judge(tmp_path: Path, monkeypat
     def judged(request: Any, *rest: Any) -> None:
         raise UserError(f"{request.model} was asked")
 
-    monkeypatch.setattr("preftune.evaluation.judging._evaluate_choices", judged)
+    monkeypatch.setattr("preftune.evaluation.judging._evaluate_pairwise_judge", judged)
     with pytest.raises(UserError, match="#m was asked"):
         preftune.evaluate("http://judge/v1#m", [{"prompt": "?", "chosen": "yes", "rejected": "no"}])
 
@@ -250,7 +250,9 @@ def test_an_empty_answer_loses(tmp_path: Path) -> None:
         result = preftune.compare(files, PROMPTS, judge, output=tmp_path / "out")
         outcome = result.verdicts.outcomes[0, 1]
         assert outcome[:6].tolist() == [0.5, 0, 0, 0, 0, 0] and len(outcome) == 12
-    assert hollow(result.answers, new=False) == ["a: 6 of 12 answers are empty or repeat themselves."]
+    assert warn_of_degenerate_answers(result.answers, new=False) == [
+        "a: 6 of 12 answers are empty or repeat themselves."
+    ]
 
 
 def test_a_model_behind_an_api_is_compared_on_what_it_answered(

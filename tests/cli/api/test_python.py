@@ -18,7 +18,7 @@ from transformers import AutoModelForSequenceClassification
 import preftune
 from preftune.cli.main import run as command
 from preftune.data import formats
-from preftune.data.formats.turns import images_in
+from preftune.data.formats.turns import list_prompt_images
 from tests import tiny, tiny_images
 from tests.test_house import ROOT, heavy_after
 
@@ -287,7 +287,7 @@ def test_rows_with_images_are_read_as_training_reads_them(tmp_path: Path) -> Non
         "rejected": "blue",
     }
     (record,) = found = preftune.read([row])
-    assert [*images_in(record.prompt)] == row["images"]
+    assert [*list_prompt_images(record.prompt)] == row["images"]
     (again,) = preftune.read(found.save(tmp_path / "saved.jsonl"))
     assert again.prompt == record.prompt
 

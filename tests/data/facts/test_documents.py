@@ -8,9 +8,9 @@ from pathlib import Path
 import openpyxl
 import pytest
 
-from preftune.data.facts.documents import LONGEST, Passage, passages
+from preftune.data.facts.documents import MAX_PASSAGE_WORDS, Passage, read_passages
 from preftune.errors import UserError
-from preftune.text import length
+from preftune.text import count_words
 
 SAMPLES = Path(__file__).resolve().parents[3] / "src" / "preftune" / "data" / "sample"
 
@@ -34,7 +34,7 @@ SAMPLES = Path(__file__).resolve().parents[3] / "src" / "preftune" / "data" / "s
     ],
 )
 def test_word_pdf_and_excel(file: str, passage: str) -> None:
-    assert any(passage in str(one) for one in passages(SAMPLES / file))
+    assert any(passage in str(one) for one in read_passages(SAMPLES / file))
 
 
 @pytest.mark.parametrize(("sheet", "heading"), [("Sheet1", "prices"), ("工作表1", "prices"), ("Coffee", "Coffee")])
@@ -44,7 +44,9 @@ def test_a_sheet_without_a_name_is_called_as_its_file(tmp_path: Path, sheet: str
     for row in (("Coffee", "Price"), ("Huila", "9 euros")):
         book.active.append(row)
     book.save(tmp_path / "prices.xlsx")
-    assert [str(one) for one in passages(tmp_path / "prices.xlsx")] == [f"{heading}:\nCoffee: Huila; Price: 9 euros"]
+    assert [str(one) for one in read_passages(tmp_path / "prices.xlsx")] == [
+        f"{heading}:\nCoffee: Huila; Price: 9 euros"
+    ]
 
 
 PAGE = """<html><head><title>Shop</title><style>p {color: red}</style></head><body><nav>Home</nav><script>alert(1)</script>
@@ -75,14 +77,14 @@ PAGE = """<html><head><title>Shop</title><style>p {color: red}</style></head><bo
 )
 def test_text_files(name: str, text: str, found: list[tuple[str, str]], tmp_path: Path) -> None:
     (tmp_path / name).write_text(text, encoding="utf-8")
-    assert passages(tmp_path / name) == [Passage(name, *one) for one in found]
+    assert read_passages(tmp_path / name) == [Passage(name, *one) for one in found]
 
 
 def test_long_texts_are_cut_after_sentences_and_nothing_is_lost(tmp_path: Path) -> None:
     text = "One two three four five six seven. " * 60
     (tmp_path / "a.txt").write_text(text)
-    found = passages(tmp_path / "a.txt")
-    assert max(length(one.text) for one in found) <= LONGEST
+    found = read_passages(tmp_path / "a.txt")
+    assert max(count_words(one.text) for one in found) <= MAX_PASSAGE_WORDS
     assert " ".join(one.text for one in found).split() == text.split()
 
 
@@ -126,7 +128,7 @@ def test_each_cell_of_a_sheet_stays_with_its_column(
     for row in rows:
         book.active.append(row)
     book.save(tmp_path / "a.xlsx")
-    assert text in "\n".join(map(str, passages(tmp_path / "a.xlsx")))
+    assert text in "\n".join(map(str, read_passages(tmp_path / "a.xlsx")))
 
 
 @pytest.mark.parametrize(
@@ -152,7 +154,7 @@ def test_numbers_are_read_as_people_see_them_in_excel(value: object, code: str, 
     book.active.append(["it", value])
     book.active["B2"].number_format = code
     book.save(tmp_path / "a.xlsx")
-    (found,) = passages(tmp_path / "a.xlsx")
+    (found,) = read_passages(tmp_path / "a.xlsx")
     assert found.text.endswith(f"it; Value: {seen}") or found.text.endswith(f"it: {seen}")
 
 
@@ -191,7 +193,7 @@ def test_columns_of_a_pdf_stay_apart_and_what_is_on_each_page_comes_once(tmp_pat
             (50, 600, 10, "We are closed on the first day of each year."),
         ],
     )
-    assert [(one.heading, one.text) for one in passages(tmp_path / "a.pdf")] == [
+    assert [(one.heading, one.text) for one in read_passages(tmp_path / "a.pdf")] == [
         ("", "Willow, the yoga studio"),
         ("Prices", "A card for ten classes costs $150 and is valid for six months."),
         (
@@ -208,7 +210,7 @@ def test_words_that_stand_close_in_a_pdf_stay_words(tmp_path: Path) -> None:
         [(50, 700, 10, "are enough."), (300, 40, 10, "2")],
     )
     pdf(tmp_path / "a.pdf", first, second)
-    assert [one.text for one in passages(tmp_path / "a.pdf")] == ["Two words are enough."]
+    assert [one.text for one in read_passages(tmp_path / "a.pdf")] == ["Two words are enough."]
 
 
 def scanned(path: Path) -> None:
@@ -231,5 +233,5 @@ def scanned(path: Path) -> None:
 def test_what_cannot_be_read_is_named(name: str, write: object, says: str, tmp_path: Path) -> None:
     write(tmp_path / name)  # type: ignore[operator]
     with pytest.raises(UserError, match=says) as error:
-        passages(tmp_path / name)
+        read_passages(tmp_path / name)
     assert name in str(error.value)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from preftune.data.formats import read, read_prompts
-from preftune.data.tables.columns import parse
+from preftune.data.tables.columns import parse_columns_option
 from preftune.errors import UserError
 
 ROW = {"q": "Hi", "good": "Hello!", "bad": "Go.", "system": "v3"}
@@ -51,12 +51,12 @@ def test_wrong_columns_are_named_with_the_right_ones(tmp_path: Path) -> None:
 
 def test_a_mapping_on_the_command_line() -> None:
     assert (
-        parse("{prompt: q, completion: a.b}")
-        == parse("prompt=q,completion=a.b")
+        parse_columns_option("{prompt: q, completion: a.b}")
+        == parse_columns_option("prompt=q,completion=a.b")
         == {"prompt": "q", "completion": "a.b"}
     )
     with pytest.raises(UserError, match="names no columns"):
-        parse("question")
+        parse_columns_option("question")
 
 
 @pytest.mark.parametrize(("empty", "stops"), [(1, False), (2, False), (3, True)])
@@ -87,7 +87,7 @@ def test_every_public_file_is_read_or_refused_with_the_mapping_that_reads_it(sha
             assert mapping, error
             mappings[path.name.partition(".")[0]] = mapping[1].replace("prompt: ", "").replace("completion: ", "")
             if "COLUMN" not in mapping[1]:
-                assert read(path, on_error="skip", limit=50, columns=parse(mapping[1])).examples, path
+                assert read(path, on_error="skip", limit=50, columns=parse_columns_option(mapping[1])).examples, path
     assert mappings == MAPPINGS
 
 
@@ -103,7 +103,7 @@ def test_a_book_is_learned_as_the_message_says(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="To learn the text itself") as refused:
         read(tmp_path / "book.txt")
     mapping = re.findall(r"--columns '({.*?})'", str(refused.value))[-1]
-    learned = read(tmp_path / "book.txt", columns=parse(mapping)).examples
+    learned = read(tmp_path / "book.txt", columns=parse_columns_option(mapping)).examples
     assert [(one.prompt, one.responses[0].text) for one in learned] == [("", "Chapter 1"), ("", "The river was low.")]
 
 

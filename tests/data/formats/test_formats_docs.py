@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from preftune.data.dataset import Dropped
+from preftune.data.dataset import DroppedRow
 from preftune.data.formats import FORMATS, REASONS, TARGETS
-from preftune.data.formats.recognise import recognise
-from preftune.data.reasons import REFUSED
+from preftune.data.formats.recognise import detect_format
+from preftune.data.reasons import TEMPLATE_REFUSED
 from preftune.data.records import Example
 
 PAGE = (Path(__file__).resolve().parents[3] / "docs" / "reference" / "formats.md").read_text(encoding="utf-8")
@@ -29,7 +29,7 @@ def test_every_format_is_in_the_table_in_its_order() -> None:
 @pytest.mark.parametrize("name", FORMATS)
 def test_the_example_of_each_format_is_recognised_and_read(name: str) -> None:
     row = json.loads(EXAMPLES[name])
-    assert recognise([row], "docs").name == name
+    assert detect_format([row], "docs").name == name
     found = FORMATS[name].record(row, "docs:1")
     assert isinstance(found, Example), found
 
@@ -49,8 +49,8 @@ def broken(value: Any) -> Iterator[Any]:
 @pytest.mark.parametrize("name", FORMATS)
 def test_a_row_unlike_the_others_is_dropped_for_a_reason(name: str) -> None:
     outcomes = [FORMATS[name].record(row, "docs:1") for row in broken(json.loads(EXAMPLES[name]))]
-    assert {one.reason for one in outcomes if isinstance(one, Dropped)} <= REASONS.keys()
-    assert len(outcomes) > 8 and any(isinstance(one, Dropped) for one in outcomes)
+    assert {one.reason for one in outcomes if isinstance(one, DroppedRow)} <= REASONS.keys()
+    assert len(outcomes) > 8 and any(isinstance(one, DroppedRow) for one in outcomes)
 
 
 def test_every_reason_is_explained() -> None:
@@ -68,4 +68,4 @@ def test_every_reason_is_used_somewhere() -> None:
     source = "".join(
         path.read_text() for path in Path(__file__).resolve().parents[3].joinpath("src/preftune").rglob("*.py")
     )
-    assert [name for name in REASONS if source.count(f'"{name}"') < 2 and name != REFUSED] == []
+    assert [name for name in REASONS if source.count(f'"{name}"') < 2 and name != TEMPLATE_REFUSED] == []

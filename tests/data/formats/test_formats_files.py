@@ -15,7 +15,7 @@ import pyarrow.parquet
 import pytest
 
 from preftune.data.formats import prompt_key, read, split_by_prompt
-from preftune.data.formats.files import left_out, sources
+from preftune.data.formats.files import list_unread_files, resolve_sources
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 
@@ -271,7 +271,7 @@ def test_lines_are_streamed(tmp_path: Path) -> None:
     path.write_text((json.dumps({"prompt": "p" * 8000, "completion": "c"}) + "\n") * 1000, encoding="utf-8")
     tracemalloc.start()
     try:
-        count = sum(1 for _ in sources(path)[0].rows())
+        count = sum(1 for _ in resolve_sources(path)[0].rows())
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -427,7 +427,10 @@ def test_a_folder_gives_its_training_files_and_its_other_splits_by_name(tmp_path
     )
     assert "There are test, train, validation" in stops(f"{tmp_path}:all")
     assert said(tmp_path / "dev") == "d", "a folder for one split alone is used"
-    assert left_out(str(tmp_path)) == ["data/test-0.jsonl", "dev/x.jsonl"] and left_out(str(tmp_path / "dev")) == []
+    assert (
+        list_unread_files(str(tmp_path)) == ["data/test-0.jsonl", "dev/x.jsonl"]
+        and list_unread_files(str(tmp_path / "dev")) == []
+    )
     (tmp_path / "contest.jsonl").write_text(json.dumps({"prompt": "p", "completion": "e"}), encoding="utf-8")
     assert said(tmp_path) == "eab", "test is a word of its own"
 

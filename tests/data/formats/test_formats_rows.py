@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from preftune.data.formats import REASONS, read, read_prompts, strict_pairs
-from preftune.data.formats.turns import response_of
+from preftune.data.formats.turns import parse_response
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Message
 from preftune.errors import UserError
@@ -449,7 +449,7 @@ def test_rows_with_the_same_prompt_count_each_where_their_columns_are_read(tmp_p
 )
 def test_a_response_is_one_text_or_one_turn(value: list[Any]) -> None:
     with pytest.raises(RowError) as refused:
-        response_of(value)
+        parse_response(value)
     assert refused.value.reason == ("wrong_response_count" if value else "empty_response")
 
 

@@ -11,7 +11,7 @@ import pandas
 import pytest
 
 from preftune.data.formats import read, read_prompts
-from preftune.data.formats.documents import rows_in
+from preftune.data.formats.documents import extract_json_rows
 from preftune.errors import UserError
 from tests.data.formats.shown import records
 
@@ -246,7 +246,7 @@ def test_prompts_that_end_with_a_time_are_no_chat(tmp_path: Path) -> None:
 
 def test_columns_with_messages_or_of_one_record_are_no_rows(tmp_path: Path) -> None:
     record = {"prompt": {"role": "user", "content": "Hi?"}, "completion": {"role": "assistant", "content": "Hello!"}}
-    assert rows_in(record, "data.json") == [record]
+    assert extract_json_rows(record, "data.json") == [record]
     one = {"src": ["Hi?", "Who?"], "tgt": ["Hello!"], "response": ["A model.", "You."], "sort": [0, 1]}
     assert records(tmp_path, one) == ["Hi? / Hello! / Who?: You. #1 | A model. #2"]
 

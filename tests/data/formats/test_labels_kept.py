@@ -13,11 +13,11 @@ import preftune
 from preftune import methods
 from preftune.cli.data import app
 from preftune.data.formats import TARGETS, read, strict_pairs, write
-from preftune.data.formats.files import left_out
+from preftune.data.formats.files import list_unread_files
 from preftune.data.packing.chat import split_turns
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.training.usable import _untokenised
+from preftune.training.usable import _placeholder_record
 from tests.data.formats.shown import records, shown
 
 
@@ -243,7 +243,11 @@ def test_declared_splits_are_kept_apart(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="There are clean, raw"):
         read(f"{tmp_path}:dirty")
     save_splits(tmp_path, "train-00000-of-00001.jsonl")
-    assert texts(tmp_path) == ["train-00000-of-00001.jsonl"] and left_out(str(tmp_path)) == [first, second, raw]
+    assert texts(tmp_path) == ["train-00000-of-00001.jsonl"] and list_unread_files(str(tmp_path)) == [
+        first,
+        second,
+        raw,
+    ]
 
 
 def test_splits_that_datasets_saved_are_kept_apart(tmp_path: Path) -> None:
@@ -317,7 +321,7 @@ def sft_advice(examples: list[Example], **settings: Any) -> str | None:
     method = methods.METHODS["sft"]
     options = method.options(**settings)
     return method.loss.advise(
-        [method.loss.select_responses(_untokenised(example), options) for example in examples], options
+        [method.loss.select_responses(_placeholder_record(example), options) for example in examples], options
     )
 
 
@@ -386,4 +390,4 @@ def test_a_run_of_an_earlier_release_keeps_its_mixed_splits(tmp_path: Path) -> N
         == names
         == texts(tmp_path, revision=1)
     )
-    assert left_out(str(tmp_path)) == []
+    assert list_unread_files(str(tmp_path)) == []

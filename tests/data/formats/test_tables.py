@@ -14,13 +14,13 @@ import openpyxl
 import pytest
 
 from preftune.data.formats import read, read_prompts
-from preftune.data.formats.files import sources
-from preftune.data.formats.order import preferences
-from preftune.data.tables.columns import parse
-from preftune.data.tables.names import plain_name
-from preftune.data.tables.values import number, structure, truth
+from preftune.data.formats.files import resolve_sources
+from preftune.data.formats.order import pairwise_preferences
+from preftune.data.tables.columns import parse_columns_option
+from preftune.data.tables.names import normalise_name
+from preftune.data.tables.values import parse_boolean, parse_number, parse_structured_text
 from preftune.errors import UserError
-from preftune.feedback.importers.read import read_judgements
+from preftune.feedback.importers.read import read_annotation_files
 from tests.data.formats.shown import records, shown
 
 PAIR = "Hi: Hello! #1 | Go away. #2"
@@ -330,7 +330,7 @@ def test_what_a_table_says(tmp_path: Path, text: str, expected: list[str]) -> No
 )
 def test_verdicts_in_the_words_of_people(tmp_path: Path, header: str, verdicts: tuple[str, ...]) -> None:
     records(tmp_path, "\n".join([header, *(f"p{n},x,y,{verdict}" for n, verdict in enumerate(verdicts))]))
-    assert [preferences(one) for one in read(tmp_path / "table.csv").examples] == [
+    assert [pairwise_preferences(one) for one in read(tmp_path / "table.csv").examples] == [
         {(0, 1): 1.0},
         {(0, 1): 0.0},
         {(0, 1): 0.5},
@@ -471,7 +471,8 @@ def test_where_nothing_says_which_column_is_better_it_is_asked_with_the_options_
     (question,) = read(tmp_path / "table.csv").account.questions
     assert "Nothing says whether" in question
     first, second = (
-        records(tmp_path, text, columns=parse(one.partition("'")[0])) for one in question.split("--columns '")[1:]
+        records(tmp_path, text, columns=parse_columns_option(one.partition("'")[0]))
+        for one in question.split("--columns '")[1:]
     )
     assert (first, second) == ([PAIR], ["Hi: Go away. #1 | Hello! #2"])
 
@@ -495,7 +496,10 @@ def test_the_option_that_is_named_reads_the_table_so(tmp_path: Path, text: str, 
         (said,) = read(tmp_path / "table.csv").account.questions
     except UserError as refused:
         said = str(refused)
-    assert records(tmp_path, text, columns=parse(said.partition("--columns '")[2].partition("'")[0])) == expected
+    assert (
+        records(tmp_path, text, columns=parse_columns_option(said.partition("--columns '")[2].partition("'")[0]))
+        == expected
+    )
 
 
 def test_the_option_for_a_log_takes_the_events_with_a_prompt(tmp_path: Path) -> None:
@@ -655,7 +659,7 @@ def test_a_place_on_the_screen_is_refused_where_the_order_was_changed(tmp_path: 
     with pytest.raises(UserError, match=r"the second was shown first.*write a, b or tie"):
         records(tmp_path, f"prompt,response_a,response_b,{order},choice\nHi?,Hello!,Go.,{choice}\n")
     with pytest.raises(UserError, match=r"Write a, b"):
-        read_judgements([str(tmp_path / "table.csv")])
+        read_annotation_files([str(tmp_path / "table.csv")])
     shown, _, place = choice.partition(",")
     for clear in (f"{shown},a", f"no,{place}"):
         assert "(a>b)" in records(tmp_path, f"prompt,response_a,response_b,{order},choice\nHi?,Hello!,Go.,{clear}\n")[0]
@@ -708,7 +712,7 @@ def test_backslashes_before_quotes_are_read_as_spark_writes_them_and_others_are_
 
 
 def test_values() -> None:
-    assert [number(text) for text in ("5", " 1.5 ", "0,125", "-", "NaN", "1e-3")] == [
+    assert [parse_number(text) for text in ("5", " 1.5 ", "0,125", "-", "NaN", "1e-3")] == [
         5.0,
         1.5,
         0.125,
@@ -717,12 +721,15 @@ def test_values() -> None:
         0.001,
     ]
     with pytest.raises(ValueError, match="can be"):
-        number("1,500")
+        parse_number("1,500")
     assert {
-        plain_name(name) for name in ("Response A", " response-a", "responseA", "回答A", "Antwort A", "Réponse A")
+        normalise_name(name) for name in ("Response A", " response-a", "responseA", "回答A", "Antwort A", "Réponse A")
     } == {"response_a"}
-    assert truth("Ja") is True and truth(0) is False and truth("") is None
-    assert structure("array(['a', 'b'], dtype=object)") == ["a", "b"] and structure("[not a list") is None
+    assert parse_boolean("Ja") is True and parse_boolean(0) is False and parse_boolean("") is None
+    assert (
+        parse_structured_text("array(['a', 'b'], dtype=object)") == ["a", "b"]
+        and parse_structured_text("[not a list") is None
+    )
 
 
 # ---- workbooks
@@ -797,7 +804,7 @@ def test_merged_cells_of_a_workbook_count_for_each_cell(
     tmp_path: Path, rows: list[Any], merged: tuple[str, ...], names: list[str]
 ) -> None:
     cells = [*rows, ("6 * 7?", "42", "41"), (None, "43", "44")]
-    (source,) = sources(
+    (source,) = resolve_sources(
         workbook(tmp_path / "merged.xlsx", {"S": cells}, (*merged, f"A{len(rows) + 1}:A{len(rows) + 2}"))
     )
     expected = [dict(zip(names, cells, strict=True)) for cells in (("6 * 7?", "42", "41"), ("6 * 7?", "43", "44"))]
@@ -817,7 +824,7 @@ def test_rows_that_a_filter_hides_are_left_out_and_counted(tmp_path: Path) -> No
         found = read(name)
         assert [shown(example) for example in found.examples] == ["1?: Yes. | No. (a>b)", "3?: Yes. | No. (a>b)"]
         assert ["2 hidden rows are not read" in line for line in found.account.questions] == [True]
-        judgements = read_judgements([name])
+        judgements = read_annotation_files([name])
         assert len(judgements.judged) == 2 and "2 hidden rows are not read" in judgements.notes[0]
     with pytest.raises(UserError, match=r"there are no rows.*1 hidden row is not read"):
         read(workbook(tmp_path / "b.xlsx", {"S": [("prompt", "response"), ("Hi?", "Hello!")]}, hidden=(2,)))

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from preftune.data.formats import read, write
-from preftune.data.formats.tools import readable
+from preftune.data.formats.tools import render_turn_text
 from preftune.errors import UserError
 
 ARGUMENTS = {"city": "Paris"}
@@ -99,7 +99,10 @@ def test_every_dialect_gives_the_same_record(name: str, tmp_path: Path) -> None:
         ("tool", "17 C", {}),
     ]
     assert example.responses[0].text == "Yes." and example.tools == TOOLS and not example.meta
-    assert readable(example.prompt[1]) == json.dumps(CALL["function"]) and readable(example.responses[0]) == "Yes."
+    assert (
+        render_turn_text(example.prompt[1]) == json.dumps(CALL["function"])
+        and render_turn_text(example.responses[0]) == "Yes."
+    )
     for target in ("preftune", "trl"):
         write([example], tmp_path / "b.jsonl", target)
         (back,) = read(tmp_path / "b.jsonl").examples

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from preftune.data.formats import REASONS, read, read_prompts, strict_pairs, write
-from preftune.data.formats.reader import about_turns
-from preftune.data.formats.turns import weight
+from preftune.data.formats.reader import describe_untrained_turns
+from preftune.data.formats.turns import read_loss_weight
 from preftune.data.packing.chat import split_turns
 from preftune.data.reasons import RowError
 from preftune.data.records import Example
@@ -57,10 +57,10 @@ def test_ranges_of_characters_cover_a_turn_whole_or_are_refused(ends: tuple[int,
         {"begin_offset": first + 1, "end_offset": second, "train": True},
     ]
     if learned:
-        assert weight({"train_detail": ranges}, "assistant", "Hello") == {}
+        assert read_loss_weight({"train_detail": ranges}, "assistant", "Hello") == {}
     else:
         with pytest.raises(RowError, match="marks a part of a turn"):
-            weight({"train_detail": ranges}, "assistant", "Hello")
+            read_loss_weight({"train_detail": ranges}, "assistant", "Hello")
 
 
 RANGES = [{"begin_offset": 0, "end_offset": 1, "train": False}, {"begin_offset": 2, "end_offset": 2, "train": False}]
@@ -99,7 +99,9 @@ def test_a_turn_marked_as_not_to_be_learned_is_read_but_not_learned(tmp_path: Pa
     assert isinstance(example, Example)
     assert turns(example)[-3:] == TALK[:3] and learned(example) == ["42."]
     assert example.prompt[-2].extra == {"weight": 0}, "the same mark whatever the trainer calls it"
-    assert not example.meta and about_turns([example]) == ["Assistant turns that are marked as not to be learned: 1."]
+    assert not example.meta and describe_untrained_turns([example]) == [
+        "Assistant turns that are marked as not to be learned: 1."
+    ]
 
 
 @pytest.mark.parametrize("target", ["preftune", "trl", "sharegpt"])
@@ -201,7 +203,7 @@ def test_turns_after_the_last_response_are_left_out_and_counted_in_every_format(
     example = one(tmp_path, LATER[name])
     assert isinstance(example, Example) and turns(example) == TALK[:1] and example.responses[0].text == "41."
     assert example.responses[0].meta["later_turns"] == [ASK]
-    assert about_turns([example]) == ["Turns after the last response are left out, in 1 of 1 records."]
+    assert describe_untrained_turns([example]) == ["Turns after the last response are left out, in 1 of 1 records."]
 
 
 @pytest.mark.parametrize(("field", "talk"), [("messages", OPENAI), ("conversations", SHAREGPT)])

@@ -11,12 +11,18 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from preftune.data.packing.batch import LEAST_SHARED, collate, common_prefix, microbatches, process_microbatches
-from preftune.data.packing.order import Cursor, permutation, steps, steps_per_epoch
-from preftune.data.packing.reduction import Totals, by_prompt, by_response, by_token
-from preftune.data.packing.tokenized_record import without_equal
+from preftune.data.packing.batch import (
+    MIN_SHARED_PREFIX,
+    collate,
+    plan_microbatches,
+    plan_rank_microbatches,
+    shared_prefix_length,
+)
+from preftune.data.packing.order import DataCursor, epoch_permutation, iterate_step_indices, steps_per_epoch
+from preftune.data.packing.reduction import StepTotals, by_prompt, by_response, by_token
+from preftune.data.packing.tokenized_record import tie_identical_responses
 from preftune.data.records import Example, Response
-from preftune.evaluation.judging import in_characters
+from preftune.evaluation.judging import tokenize_by_characters
 from tests import tiny
 
 REDUCTIONS = (by_token, by_response, by_prompt)
@@ -155,14 +161,14 @@ def test_moving_a_batch_moves_all_its_tensors() -> None:
 
 def own(tokenized, budget: int, processes: int, rank: int) -> list[list[int]]:
     """The micro-batches that count, of one of several processes."""
-    return [part for part, idle in process_microbatches(tokenized, budget, processes, rank) if not idle]
+    return [part for part, idle in plan_rank_microbatches(tokenized, budget, processes, rank) if not idle]
 
 
 @given(SHAPES, st.sampled_from(REDUCTIONS), st.integers(1, 60), st.integers(1, 3))
 def test_weights_sum_to_1_over_the_step_under_any_cut(shapes, reduction, budget: int, processes: int) -> None:
     """Whatever the micro-batches and processes, each token and prompt weighs what it weighs in the whole step."""
     tokenized = forest(shapes)
-    totals = Totals.of(tokenized)
+    totals = StepTotals.of(tokenized)
     whole = collate(tokenized, totals, reduction)
     assert whole.token_weight.double().sum() == pytest.approx(1, abs=1e-6)
     assert whole.prompt_weight.double().sum() == pytest.approx(1, abs=1e-6)
@@ -193,14 +199,14 @@ def test_what_each_reduction_weighs_the_same() -> None:
     }
     for name, weight in weights.items():
         torch.testing.assert_close(weight, torch.tensor(expected[name], dtype=torch.float64), atol=1e-7, rtol=0)
-    assert Totals.of(tokenized) == Totals(tokens=6, responses=3, prompts=2)
+    assert StepTotals.of(tokenized) == StepTotals(tokens=6, responses=3, prompts=2)
 
 
 def test_the_token_mean_of_a_step_is_no_mean_of_means() -> None:
     """Oracle of methods 0.3: micro-batches of (sum 6, 3 tokens) and (sum 4, 1 token) give 10 / 4."""
     tokenized = [tiny.record(1, (3,)), tiny.record(1, (1,))]
     losses = [torch.full((3,), 2.0), torch.tensor([4.0])]
-    totals = Totals.of(tokenized)
+    totals = StepTotals.of(tokenized)
     assert (
         sum(float(collate([t], totals).token_weight @ loss) for t, loss in zip(tokenized, losses, strict=True)) == 2.5
     )
@@ -227,7 +233,7 @@ def test_a_response_s_own_weight_scales_its_tokens_and_the_step_s_total() -> Non
         tiny.record(2, (3,), seed=1),
         dataclasses.replace(tiny.record(2, (2,), seed=2), weights=np.array([3.0])),
     )
-    totals = Totals.of([light, heavy])
+    totals = StepTotals.of([light, heavy])
     assert totals.tokens == 9
     assert collate([light, heavy]).token_weight.tolist() == pytest.approx([1 / 9] * 3 + [3 / 9] * 2)
     assert collate([heavy], totals).token_weight.tolist() == pytest.approx([3 / 9] * 2)
@@ -299,8 +305,8 @@ def alike(length, shapes):
 def test_what_all_prompts_begin_with_stands_once_and_the_rest_as_without_it(made) -> None:
     length, shapes = made
     tokenized = alike(length, shapes)
-    batch, shared = collate(tokenized), common_prefix([t.prompt for t in tokenized])
-    assert shared == (0 if len(tokenized) == 1 or length < LEAST_SHARED else length)
+    batch, shared = collate(tokenized), shared_prefix_length([t.prompt for t in tokenized])
+    assert shared == (0 if len(tokenized) == 1 or length < MIN_SHARED_PREFIX else length)
     assert batch.layout.shared == shared and batch.tokens == sum(t.tokens for t in tokenized) - shared * (
         len(tokenized) - 1
     )
@@ -337,8 +343,8 @@ def test_equal_prompts_keep_a_token_of_their_own() -> None:
 
 def test_a_micro_batch_counts_it_once() -> None:
     tokenized = alike(90, [(5, [5])] * 6)
-    assert common_prefix([t.prompt for t in tokenized]) == 90
-    assert [len(part) for part in microbatches(tokenized, 90 + 3 * 10)] == [3, 3]
+    assert shared_prefix_length([t.prompt for t in tokenized]) == 90
+    assert [len(part) for part in plan_microbatches(tokenized, 90 + 3 * 10)] == [3, 3]
     assert [len(part) for rank in range(2) for part in own(tokenized, 10_000, 2, rank)] == [3, 3]
 
 
@@ -348,7 +354,7 @@ def test_a_micro_batch_counts_it_once() -> None:
 @given(SHAPES, st.integers(1, 40))
 def test_micro_batches_hold_every_tree_once_longest_first_within_the_budget(shapes, budget: int) -> None:
     tokenized = forest(shapes)
-    parts = microbatches(tokenized, budget)
+    parts = plan_microbatches(tokenized, budget)
     assert sorted(i for part in parts for i in part) == list(range(len(tokenized)))
     for part in parts:
         sizes = [tokenized[i].tokens for i in part]
@@ -363,7 +369,7 @@ def test_micro_batches_hold_every_tree_once_longest_first_within_the_budget(shap
 
 def first_fit(tokenized, budget: int) -> list[list[int]]:
     """First-fit decreasing as one writes it down: every record looks through all bins."""
-    shared = common_prefix([t.prompt for t in tokenized])
+    shared = shared_prefix_length([t.prompt for t in tokenized])
     bins: list[list[int]] = []
     loads: list[int] = []
     for index in sorted(range(len(tokenized)), key=lambda i: (-tokenized[i].tokens, i)):
@@ -382,9 +388,9 @@ def first_fit(tokenized, budget: int) -> list[list[int]]:
     st.integers(1, 60),
 )
 def test_micro_batches_are_those_of_first_fit(shapes, budget: int) -> None:
-    assert microbatches(forest(shapes), budget) == first_fit(forest(shapes), budget)
+    assert plan_microbatches(forest(shapes), budget) == first_fit(forest(shapes), budget)
     together = alike(20, shapes) if shapes else []
-    assert microbatches(together, budget) == first_fit(together, budget)
+    assert plan_microbatches(together, budget) == first_fit(together, budget)
 
 
 @given(SHAPES, st.integers(1, 40), st.integers(1, 5))
@@ -405,7 +411,7 @@ def test_processes_get_like_shares() -> None:
 
 
 def test_a_process_without_a_part_is_idle_with_the_shortest_record() -> None:
-    shares = [process_microbatches(forest([(4, [4]), (2, [1])]), 8, 3, rank) for rank in range(3)]
+    shares = [plan_rank_microbatches(forest([(4, [4]), (2, [1])]), 8, 3, rank) for rank in range(3)]
     assert shares == [[([0], False)], [([1], False)], [([1], True)]]
 
 
@@ -414,35 +420,35 @@ def test_a_process_without_a_part_is_idle_with_the_shortest_record() -> None:
 
 @given(st.integers(0, 200), st.integers(0, 2**32), st.integers(0, 50))
 def test_an_epoch_is_a_permutation(count: int, seed: int, epoch: int) -> None:
-    order = permutation(count, seed, epoch)
+    order = epoch_permutation(count, seed, epoch)
     assert sorted(order.tolist()) == list(range(count))
-    np.testing.assert_array_equal(order, permutation(count, seed, epoch))
+    np.testing.assert_array_equal(order, epoch_permutation(count, seed, epoch))
 
 
 def test_the_order_is_fixed_for_all_time_and_differs_between_epochs_and_seeds() -> None:
     """A changed order would make a run resumed under another version repeat and skip records."""
-    assert permutation(8, seed=7, epoch=0).tolist() == [0, 6, 7, 2, 4, 5, 1, 3]
-    orders = {tuple(permutation(50, seed, epoch)) for seed in range(4) for epoch in range(4)}
+    assert epoch_permutation(8, seed=7, epoch=0).tolist() == [0, 6, 7, 2, 4, 5, 1, 3]
+    orders = {tuple(epoch_permutation(50, seed, epoch)) for seed in range(4) for epoch in range(4)}
     assert len(orders) == 16
 
 
 @given(st.integers(1, 23), st.integers(1, 30), st.integers(1, 3), st.integers(0, 99))
 def test_every_epoch_sees_every_record_once(count: int, prompts: int, epochs: int, seed: int) -> None:
-    taken = list(steps(count, prompts, epochs, seed))
+    taken = list(iterate_step_indices(count, prompts, epochs, seed))
     assert len(taken) == epochs * steps_per_epoch(count, prompts)
     sizes = [len(chosen) for chosen, _ in taken]
     assert all(size == prompts for i, size in enumerate(sizes, start=1) if i % steps_per_epoch(count, prompts))
     records = np.concatenate([chosen for chosen, _ in taken]).reshape(epochs, count)
     for epoch in range(epochs):
-        np.testing.assert_array_equal(records[epoch], permutation(count, seed, epoch))
-    assert taken[-1][1] == Cursor(epochs, 0)
+        np.testing.assert_array_equal(records[epoch], epoch_permutation(count, seed, epoch))
+    assert taken[-1][1] == DataCursor(epochs, 0)
 
 
 @given(st.integers(1, 23), st.integers(1, 30), st.integers(1, 3), st.integers(0, 99))
 def test_the_rest_is_the_same_from_every_cursor(count: int, prompts: int, epochs: int, seed: int) -> None:
-    whole = list(steps(count, prompts, epochs, seed))
+    whole = list(iterate_step_indices(count, prompts, epochs, seed))
     for done, (_, cursor) in enumerate(whole, start=1):
-        rest = steps(count, prompts, epochs, seed, start=cursor)
+        rest = iterate_step_indices(count, prompts, epochs, seed, start=cursor)
         for ours, theirs in itertools.zip_longest(rest, whole[done:]):
             np.testing.assert_array_equal(ours[0], theirs[0])
             assert ours[1] == theirs[1]
@@ -450,18 +456,18 @@ def test_the_rest_is_the_same_from_every_cursor(count: int, prompts: int, epochs
 
 @pytest.mark.parametrize(("count", "prompts", "sizes"), [(6, 3, [3, 3]), (7, 3, [3, 3, 1]), (2, 5, [2]), (1, 1, [1])])
 def test_the_edge_of_an_epoch(count: int, prompts: int, sizes: list[int]) -> None:
-    one = list(steps(count, prompts, 2, 0))
+    one = list(iterate_step_indices(count, prompts, 2, 0))
     assert [len(chosen) for chosen, _ in one] == sizes * 2
-    assert one[len(sizes) - 1][1] == Cursor(1, 0) and steps_per_epoch(count, prompts) == len(sizes)
+    assert one[len(sizes) - 1][1] == DataCursor(1, 0) and steps_per_epoch(count, prompts) == len(sizes)
 
 
 def test_nothing_is_left_after_the_last_epoch() -> None:
-    assert list(steps(5, 2, 2, 0, start=Cursor(2, 0))) == []
+    assert list(iterate_step_indices(5, 2, 2, 0, start=DataCursor(2, 0))) == []
 
 
 def test_equal_responses_have_the_mean_of_their_scores() -> None:
     example = Example(
         "p", (Response("a", score=1.0), Response("bb", score=3.0), Response("a", score=2.0), Response("ccc"))
     )
-    found = without_equal(in_characters(example))
+    found = tie_identical_responses(tokenize_by_characters(example))
     np.testing.assert_array_equal(found.scores, [1.5, 3, 1.5, np.nan])

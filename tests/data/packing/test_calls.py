@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trl
 
-from preftune.data.packing.calls import Call, calls_in, require_readable_calls
+from preftune.data.packing.calls import ParsedToolCall, parse_tool_calls, require_parsable_tool_calls
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
 from preftune.errors import UserError
@@ -20,7 +20,7 @@ TOOLS = [
     }
 ]
 THOUGHT = '<think>{"name": "f", "arguments": {}}</think> No.'
-CALL = Call("f", {"a": 3, "b": "4"})
+CALL = ParsedToolCall("f", {"a": 3, "b": "4"})
 
 
 @pytest.mark.parametrize(
@@ -36,14 +36,14 @@ CALL = Call("f", {"a": 3, "b": "4"})
     ids=["qwen", "llama", "llama with a tag", "mistral", "openai", "qwen3.5"],
 )
 def test_a_call_is_read_in_each_form(text: str) -> None:
-    content, calls = calls_in(f"<think>\nShall I?</think>\nLet me see. {text}", TOOLS)
+    content, calls = parse_tool_calls(f"<think>\nShall I?</think>\nLet me see. {text}", TOOLS)
     assert calls == [CALL]
     assert content in ("Let me see.", 'Let me see. {"type": "function", "function":')
 
 
 def test_several_calls_are_read_in_order() -> None:
     text = "".join(f'<tool_call>{{"name": "f", "arguments": {{"a": {n}}}}}</tool_call>' for n in range(3))
-    assert [call.arguments for call in calls_in(text)[1]] == [{"a": 0}, {"a": 1}, {"a": 2}]
+    assert [call.arguments for call in parse_tool_calls(text)[1]] == [{"a": 0}, {"a": 1}, {"a": 2}]
 
 
 @pytest.mark.parametrize(
@@ -57,7 +57,7 @@ def test_several_calls_are_read_in_order() -> None:
     ],
 )
 def test_anything_else_is_no_call(text: str) -> None:
-    assert calls_in(text)[1] == []
+    assert parse_tool_calls(text)[1] == []
 
 
 @pytest.mark.parametrize(
@@ -73,9 +73,9 @@ def test_a_model_whose_calls_cannot_be_read_is_refused(family: str, problem: str
     templates = Path(pytest.importorskip("trl").__file__).parent / "chat_templates"
     template = ChatTokenizer(tiny.tokenizer(template=(templates / f"{family}.jinja").read_text())).template
     if not problem:
-        return require_readable_calls(template, TOOLS)
+        return require_parsable_tool_calls(template, TOOLS)
     with pytest.raises(UserError, match=problem):
-        require_readable_calls(template, TOOLS)
+        require_parsable_tool_calls(template, TOOLS)
 
 
 # ---- what stands between two answers of a conversation is what each chat template writes there

@@ -17,12 +17,12 @@ from preftune.data.formats import strict_pairs
 from preftune.data.packing.batch import collate
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.reduction import by_prompt, by_response, by_token
-from preftune.data.packing.tokenized_record import judgements
+from preftune.data.packing.tokenized_record import build_annotation_fields
 from preftune.data.reasons import REASONS
 from preftune.data.records import Comparison, Example, Message, Response
 from preftune.errors import UserError
-from preftune.models.load import load_tokenizer, locate
-from preftune.training.check import as_read, prompt_as_read
+from preftune.models.load import load_tokenizer, locate_model
+from preftune.training.check import render_prompt, render_record
 from tests import tiny
 
 BOS, END = 1, 2
@@ -332,7 +332,7 @@ def test_scores_and_preference_of_every_kind_of_judgement() -> None:
         (judged(R(score=3.0)), [3], [[0]]),
     ]
     for example, scores, preference in cases:
-        got = judgements(example)
+        got = build_annotation_fields(example)
         np.testing.assert_array_equal(got["scores"], scores)
         np.testing.assert_array_equal(got["preference"], preference)
 
@@ -350,13 +350,13 @@ def test_ratings_labels_and_margins_of_responses_are_kept_beside_the_order() -> 
         Comparison(1, 2, 0.0, 2.0),
         Comparison(0, 2, 0.5, 9.0),
     )
-    found = judgements(judged(*responses, comparisons=said))
+    found = build_annotation_fields(judged(*responses, comparisons=said))
     assert set(found["ratings"]) == {"help", "safe", "score"}
     for name, values in {"help": [1.0, nan, nan], "safe": [0.5, nan, nan], "score": [nan, 2.0, nan]}.items():
         np.testing.assert_array_equal(found["ratings"][name], values)
     np.testing.assert_array_equal(found["labels"], [1, nan, 0])
     np.testing.assert_array_equal(found["margin"], [[0, 2, 0], [0, 0, 0], [0, 2, 0]])
-    bare = judgements(judged(Response("a"), Response("b")))
+    bare = build_annotation_fields(judged(Response("a"), Response("b")))
     assert bare["labels"] is None and bare["margin"] is None and bare["ratings"] == {}
 
 
@@ -368,7 +368,7 @@ def test_comparisons_stay_probabilities_and_give_a_best_response() -> None:
         Comparison(2, 0, 0.5),
         Comparison(1, 2, 0.75),
     )
-    said_of = judgements(judged(*[Response("r")] * 4, comparisons=said))
+    said_of = build_annotation_fields(judged(*[Response("r")] * 4, comparisons=said))
     scores, preference = said_of["scores"], said_of["preference"]
     np.testing.assert_allclose(preference, [[0, 1 / 3, 0, 0], [2 / 3, 0, 0.75, 0], [0, 0.25, 0, 0], [0, 0, 0, 0]])
     np.testing.assert_allclose(scores, [(1 / 3 + 0.5) / 2, (2 / 3 + 0.75) / 2, (0.5 + 0.25) / 2, np.nan])
@@ -383,7 +383,7 @@ def test_comparisons_stay_probabilities_and_give_a_best_response() -> None:
 )
 def test_the_matrix_and_the_pairs_state_one_order(fields) -> None:
     example = judged(*[Response("r", rank=rank, score=score, label=label) for rank, score, label in fields])
-    found = judgements(example)
+    found = build_annotation_fields(example)
     scores, preference = found["scores"], found["preference"]
     assert sorted(strict_pairs(example)) == [(int(i), int(j)) for i, j in np.argwhere(preference > 0.5)]
     with np.errstate(invalid="ignore"):
@@ -394,13 +394,13 @@ def test_what_a_model_wrote_behind_plain_text_is_learned_as_it_was_written() -> 
     """Without the space the text would be `The riverwas low.`"""
     plain = chat(template=None)
     prompt, ids = "The river", plain.tokenizer.encode(" was low.", add_special_tokens=False)
-    text = plain.sampled_text(prompt, ids)
-    assert text == " was low." and plain.sampled_text(prompt, ids, 4) == " was"
+    text = plain.decode_sample(prompt, ids)
+    assert text == " was low." and plain.decode_sample(prompt, ids, 4) == " was"
     learned = only(plain, Example(prompt, (Response(text, finished=False),), id="x"))
     assert plain.decode([*learned.prompt, *learned.responses[0]]) == "The river was low."
-    assert chat().sampled_text(TALK, ids) == "was low."
+    assert chat().decode_sample(TALK, ids) == "was low."
     cut = chat().encode_text("首都")[:-1]
-    assert chat().sampled_text(TALK, cut) == "首" and plain.sampled_text(prompt, cut) == "首", (
+    assert chat().decode_sample(TALK, cut) == "首" and plain.decode_sample(prompt, cut) == "首", (
         "no half character where it was cut"
     )
 
@@ -410,7 +410,7 @@ def test_what_a_model_wrote_behind_plain_text_is_learned_as_it_was_written() -> 
 
 def test_real_pairs_through_a_real_tokenizer(smollm2: Path) -> None:
     """SmolLM2: BOS is the id that opens every turn, pad is EOS, the template adds a system turn of its own."""
-    chat = load_tokenizer(locate(str(smollm2)))
+    chat = load_tokenizer(locate_model(str(smollm2)))
     examples = list(formats.read("sample:hh_pairs").examples)
     result = chat.tokenize(examples, None)
     assert len(result.tokenized) == len(examples) == 200 and not result.dropped
@@ -479,7 +479,7 @@ def test_a_plain_prompt_gives_the_tokens_of_apply_chat_template(answer: str) -> 
 def test_a_formatted_prompt_stays_as_it_is(text: str) -> None:
     tokenizer = ChatTokenizer(tiny.tokenizer())
     assert tokenizer.encode_prompt(text) == tiny.tokenizer()(text, add_special_tokens=False).input_ids
-    assert "1 prompts are formatted already" in tokenizer.about_prompts([Example(text, ())])[0]
+    assert "1 prompts are formatted already" in tokenizer.describe_prompt_handling([Example(text, ())])[0]
 
 
 def test_html_is_not_a_formatted_prompt_and_a_formatted_one_without_control_tokens_is() -> None:
@@ -497,16 +497,16 @@ def test_template_none_keeps_the_text_and_the_saved_model_remembers_it(tmp_path)
     again = ChatTokenizer(AutoTokenizer.from_pretrained(tmp_path))
     assert again.encode_prompt("Hi") == wanted  # a judge and `evaluate` read the same file in the same way
     assert again.encode_prompt((Message("user", "Hi"),)) != wanted
-    assert "without the chat template" in again.about_prompts([Example("Hi", ())])[0]
+    assert "without the chat template" in again.describe_prompt_handling([Example("Hi", ())])[0]
 
 
 def test_a_model_without_template_reads_plain_text() -> None:
     tokenizer = ChatTokenizer(tiny.tokenizer(template=None))
     found = tokenized_record(tokenizer, "The sky is", " blue.")
     text = tiny.tokenizer()("The sky is blue.<|end|>").input_ids
-    assert np.concatenate([found.prompt, found.responses[0]]).tolist() == text and not tokenizer.about_prompts(
-        [Example("Hi", ())]
-    )
+    assert np.concatenate(
+        [found.prompt, found.responses[0]]
+    ).tolist() == text and not tokenizer.describe_prompt_handling([Example("Hi", ())])
 
 
 def test_a_record_is_shown_as_the_model_reads_it() -> None:
@@ -514,8 +514,8 @@ def test_a_record_is_shown_as_the_model_reads_it() -> None:
     turns = (Message("user", "Hi"), Message("assistant", "Yo"), Message("user", "Who?"))
     record = Example(turns, (Response("Me"),), where="a.jsonl:1")
     (found,) = tokenizer.tokenize([record], None, every_turn=True).tokenized
-    shown = as_read(tokenizer, found).plain.split("\n  ")[1]
+    shown = render_record(tokenizer, found).plain.split("\n  ")[1]
     assert shown == "<|user|>Hi<|end|>\\n<|assistant|>«Yo<|end|>»\\n<|user|>Who?<|end|>\\n<|assistant|>«Me<|end|>»"
-    long = as_read(tokenizer, tokenized_record(tokenizer, "Hi" * 1000, "a", "b")).plain
+    long = render_record(tokenizer, tokenized_record(tokenizer, "Hi" * 1000, "a", "b")).plain
     assert " ... " in long and len(long) < 600 and long.endswith("«a<|end|>»\n  «b<|end|>»")
-    assert "<|user|>Hi<|end|>\\n<|assistant|>" in prompt_as_read(tokenizer, Example("Hi", ())).plain
+    assert "<|user|>Hi<|end|>\\n<|assistant|>" in render_prompt(tokenizer, Example("Hi", ())).plain

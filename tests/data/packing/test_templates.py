@@ -14,10 +14,10 @@ from transformers import AutoTokenizer
 
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.data.reasons import REFUSED
+from preftune.data.reasons import TEMPLATE_REFUSED
 from preftune.data.records import Example, Message, Response, StepLabel
 from preftune.errors import UserError
-from preftune.experiments.export.ollama import find_frames
+from preftune.experiments.export.ollama import infer_turn_frames
 from tests import tiny
 
 STRICT = (  # as Gemma 2
@@ -63,8 +63,8 @@ def test_a_refused_row_is_dropped_and_counted_with_its_turn() -> None:
     rows = [talk("user", where=f"rows.jsonl:{n}") for n in range(1, 300)]
     rows += [talk("user", "assistant", "user", "user", where="rows.jsonl:300")]
     found = ChatTokenizer(tiny.tokenizer(template=STRICT)).tokenize(rows, None)
-    assert len(found.examples) == 299 and found.dropped_by_reason() == {REFUSED: 1}
-    assert found.places(REFUSED) == ["rows.jsonl:300 turn 4 (user)"]
+    assert len(found.examples) == 299 and found.dropped_by_reason() == {TEMPLATE_REFUSED: 1}
+    assert found.places(TEMPLATE_REFUSED) == ["rows.jsonl:300 turn 4 (user)"]
 
 
 @pytest.mark.parametrize("every_turn", [False, True])
@@ -105,9 +105,9 @@ def test_a_system_turn_is_joined_to_the_first_user_turn_and_the_saved_template_d
 
 def test_a_template_that_leaves_system_turns_out_is_named() -> None:
     rows = [talk("system", "user"), talk("user")]
-    (notice,) = ChatTokenizer(tiny.tokenizer(template=FORGETS)).about_prompts(rows)
+    (notice,) = ChatTokenizer(tiny.tokenizer(template=FORGETS)).describe_prompt_handling(rows)
     assert "leaves out the system turns of 1 records" in notice and "--system join" in notice
-    assert not ChatTokenizer(tiny.tokenizer()).about_prompts(rows)
+    assert not ChatTokenizer(tiny.tokenizer()).describe_prompt_handling(rows)
 
 
 # ---------------------------------------------------------------- thoughts
@@ -206,7 +206,7 @@ def test_all_programs_ask_a_base_model_as_it_learned(
     loaded = ChatTokenizer(again)
     prompts = [loaded.encode_prompt(one) for one in (row.prompt, (Message("user", question),), question)]
     assert [list(one) for one in prompts] == [asked] * 3 == [learned.prompt.tolist()] * 3
-    frames = find_frames(loaded)
+    frames = infer_turn_frames(loaded)
     assert frames is not None and wanted.startswith(frames.write([("user", question)]))
 
 

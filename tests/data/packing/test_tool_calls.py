@@ -12,9 +12,9 @@ import pytest
 
 from preftune.data.formats import read
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.tokenized_record import TokenizedRecord, assistant_turns
+from preftune.data.packing.tokenized_record import TokenizedRecord, split_assistant_turns
 from preftune.errors import UserError
-from preftune.training.check import checks
+from preftune.training.check import run_checks
 from tests import tiny
 from tests.training.test_check import setup_of
 
@@ -144,5 +144,5 @@ def test_preftune_check_passes_for_rows_with_tools(tmp_path: Path) -> None:
         "tokens_per_microbatch=2048",
     )
     setup = setup_of("sft", model, *words, f"chat_template={tmp_path / 'tools.jinja'}")
-    assert [line.name for line in checks(setup, everything=False) if not line.passed] == []
-    assert sum(len(assistant_turns(record)) for record in setup.train.tokenized) == 3
+    assert [line.name for line in run_checks(setup, everything=False) if not line.passed] == []
+    assert sum(len(split_assistant_turns(record)) for record in setup.train.tokenized) == 3

@@ -12,17 +12,17 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from preftune.data.dataset import Dataset, Dropped
+from preftune.data.dataset import Dataset, DroppedRow
 from preftune.data.packing.batch import collate
 from preftune.data.packing.chat import ChatTokenizer, split_turns
-from preftune.data.packing.reduction import Totals
-from preftune.data.packing.tokenized_record import TokenizedRecord, assistant_turns, join_turns
+from preftune.data.packing.reduction import StepTotals
+from preftune.data.packing.tokenized_record import TokenizedRecord, join_turns, split_assistant_turns
 from preftune.data.reasons import REASONS
 from preftune.data.records import Example, Message, Response
-from preftune.methods import Outputs, find
-from preftune.models.attention import NAME
+from preftune.methods import Outputs, find_method
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
-from preftune.training.setup import tokenise
+from preftune.training.setup import tokenize_for_loss
 from tests import tiny
 from tests.training.test_check import line, setup_of
 
@@ -63,7 +63,7 @@ def rows(tokenizer: ChatTokenizer, example: Example, max_length: int | None = No
 
 
 def said(tokenizer: ChatTokenizer, tokenized: list[TokenizedRecord]) -> list[str]:
-    return [tokenizer.decode(ids, special=True) for record in tokenized for ids, _ in assistant_turns(record)]
+    return [tokenizer.decode(ids, special=True) for record in tokenized for ids, _ in split_assistant_turns(record)]
 
 
 # ---------------------------------------------------------------- which tokens
@@ -84,7 +84,7 @@ def test_every_assistant_turn_with_its_end_carries_loss_and_nothing_else_does() 
     assert tokenizer.decode(ids, special=True) + "\n" == whole
     assert record.prompt.tolist() == tokenizer.encode_prompt(TALK.prompt[:2])
     batch = collate([record])
-    assert batch.targets.tolist() == np.concatenate([ids for ids, _ in assistant_turns(record)]).tolist()
+    assert batch.targets.tolist() == np.concatenate([ids for ids, _ in split_assistant_turns(record)]).tolist()
     assert (batch.targets == END).sum() == 3 == (batch.length.sum() > 0) * 3
     for at, target in zip(batch.predict.tolist(), batch.targets.tolist(), strict=True):
         assert batch.input_ids[at + 1] == target
@@ -126,7 +126,7 @@ def test_of_several_responses_each_follows_its_prompt_and_history_is_learned_onc
         "Neither.<|end|>",
     ]
     assert last.prompt.tolist() == tokenizer.encode_prompt(TALK.prompt)
-    method = find("sft")
+    method = find_method("sft")
     options = method.options(turns="all")
     ranked = dataclasses.replace(example, responses=(Response("Both.", rank=2), Response("Neither.", rank=1)))
     result = tokenizer.tokenize(
@@ -150,7 +150,7 @@ THOUGHTS = talk("1+1?", "<think>one more</think>2", "2+1?", "<think>again</think
 def test_a_template_that_drops_thoughts_gets_a_row_for_each_turn_it_rewrites() -> None:
     tokenizer = chat(THINKING)
     tokenized = rows(tokenizer, THOUGHTS)
-    assert [len(assistant_turns(t)) for t in tokenized] == [1, 1, 1]
+    assert [len(split_assistant_turns(t)) for t in tokenized] == [1, 1, 1]
     assert said(tokenizer, tokenized) == [
         "<think>one more</think>2<|end|>",
         "<think>again</think>3<|end|>",
@@ -161,7 +161,7 @@ def test_a_template_that_drops_thoughts_gets_a_row_for_each_turn_it_rewrites() -
     plain = dataclasses.replace(
         THOUGHTS, prompt=(*THOUGHTS.prompt[:3], Message("assistant", "3"), *THOUGHTS.prompt[4:])
     )
-    assert [len(assistant_turns(t)) for t in rows(tokenizer, plain)] == [1, 2]
+    assert [len(split_assistant_turns(t)) for t in rows(tokenizer, plain)] == [1, 2]
 
 
 def test_without_a_template_an_answers_end_is_not_in_its_history_so_each_turn_has_its_row() -> None:
@@ -206,7 +206,7 @@ def test_each_turn_has_its_own_prompt_text_and_one_end(name, texts, roles, max_l
         )
         assert max_length is None or record.tokens <= max_length
         starts = [i for i in range(len(ids)) if carries[i] and (i == 0 or not carries[i - 1])]
-        for start, (run, finished) in zip(starts, assistant_turns(record), strict=True):
+        for start, (run, finished) in zip(starts, split_assistant_turns(record), strict=True):
             found.append(([*record.prompt.tolist(), *ids[:start].tolist()], run.tolist()))
             assert finished == (run[-1] == END) and (run == END).sum() <= 1
     assert found == expected
@@ -233,14 +233,14 @@ def test_a_fault_in_any_turn_drops_the_record_by_name() -> None:
 
 
 def test_rows_are_records_kept_and_dropped_however_many_trees_they_give() -> None:
-    method = find("sft")
+    method = find_method("sft")
     examples = [THOUGHTS, talk("a" * 100, "b"), TALK]
-    side = Dataset(tuple(examples), "test", (Dropped("a:1", "bad_score"), Dropped("a:2", "bad_score")))
-    records = tokenise(side, chat(THINKING), method.loss, method.options(turns="all"), 90)
+    side = Dataset(tuple(examples), "test", (DroppedRow("a:1", "bad_score"), DroppedRow("a:2", "bad_score")))
+    records = tokenize_for_loss(side, chat(THINKING), method.loss, method.options(turns="all"), 90)
     assert (records.rows, len(records.examples), len(records.tokenized)) == (5, 2, 4)
     assert records.dropped_by_reason() == {"bad_score": 2, "prompt_too_long": 1}
     assert "2 kept in 4 parts" in records.sentence()
-    last = tokenise(side, chat(THINKING), method.loss, method.options(turns="last"), 90)
+    last = tokenize_for_loss(side, chat(THINKING), method.loss, method.options(turns="last"), 90)
     assert len(last.examples) == len(last.tokenized) == 2 and "parts" not in last.sentence()
 
 
@@ -249,11 +249,11 @@ def test_rows_are_records_kept_and_dropped_however_many_trees_they_give() -> Non
 
 def loss_and_gradient(tokenized: list[TokenizedRecord], parts: list[list[TokenizedRecord]] | None = None, inner=None):
     inner = inner or tiny.model(seed=1, max_position_embeddings=1024)
-    inner.set_attn_implementation(NAME)
-    model, method = LanguageModel(inner), find("sft")
+    inner.set_attn_implementation(PACKED_ATTENTION_NAME)
+    model, method = LanguageModel(inner), find_method("sft")
     total = 0.0
     for part in parts or [tokenized]:
-        batch = collate(part, Totals.of(tokenized), method.loss.reduction)
+        batch = collate(part, StepTotals.of(tokenized), method.loss.reduction)
         loss, _ = method.loss(Outputs(token_logprobs=model(batch)), batch, method.options())
         loss.backward()
         total += loss.item()
@@ -284,7 +284,7 @@ def test_a_records_loss_is_the_same_whatever_is_packed_beside_it() -> None:
         *(t for o in others for t in (rows(tokenizer, o) if isinstance(o, Example) else [o])),
     ]
     model = LanguageModel(tiny.model(seed=1, max_position_embeddings=1024))
-    model.hf.set_attn_implementation(NAME)
+    model.hf.set_attn_implementation(PACKED_ATTENTION_NAME)
     model.backbone.use_packed(True)
     alone = model(collate(tokenized[:1]))
     for beside, before in ((tokenized[:2], []), (tokenized, []), (tokenized[::-1], tokenized[1:])):
@@ -358,7 +358,7 @@ def setup(tmp_path_factory: pytest.TempPathFactory):
 
 
 def test_check_passes_and_looks_at_every_turn(setup) -> None:
-    turns = [t for record in setup.train.tokenized for t in assistant_turns(record)]
+    turns = [t for record in setup.train.tokenized for t in split_assistant_turns(record)]
     assert len(turns) > len(setup.train.tokenized) and any(not finished for _, finished in turns)
     found = line(setup, "responses survive tokenising")
     assert found.passed and f"in {sum(finished for _, finished in turns)} finished" in found.detail
@@ -368,7 +368,7 @@ def test_check_passes_and_looks_at_every_turn(setup) -> None:
 
 def plant(setup, change):
     """The setup with one record of several turns changed."""
-    at, record = next((i, t) for i, t in enumerate(setup.train.tokenized) if len(assistant_turns(t)) > 1)
+    at, record = next((i, t) for i, t in enumerate(setup.train.tokenized) if len(split_assistant_turns(t)) > 1)
     tokenized = [*setup.train.tokenized[:at], *change(record), *setup.train.tokenized[at + 1 :]]
     return record, dataclasses.replace(setup, train=dataclasses.replace(setup.train, tokenized=tokenized))
 

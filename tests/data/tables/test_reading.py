@@ -12,9 +12,9 @@ import pytest
 
 import preftune
 from preftune.data.formats import read
-from preftune.data.formats.order import preferences
-from preftune.data.tables.columns import Table, parse
-from preftune.data.tables.names import read_name
+from preftune.data.formats.order import pairwise_preferences
+from preftune.data.tables.columns import Table, parse_columns_option
+from preftune.data.tables.names import parse_column_name
 from preftune.data.tables.people import may_be_person
 from preftune.errors import UserError
 
@@ -42,14 +42,14 @@ def test_numbers_dates_and_notes_are_no_answers(tmp_path: Path) -> None:
     assert [(one.prompt, [response.text for response in one.responses]) for one in found.examples] == [
         (q, [a, b]) for q, a, b in TALKS
     ]
-    assert not any(map(preferences, found.examples)) and found.account.unused == ("No.", "Date", "Notes")
+    assert not any(map(pairwise_preferences, found.examples)) and found.account.unused == ("No.", "Date", "Notes")
 
 
 @pytest.mark.parametrize("noun", ["Reply", "Draft", "Suggestion", "Ehdotus"])
 def test_a_verdict_is_found_whatever_the_answers_are_called(tmp_path: Path, noun: str) -> None:
     rows = [(*talk, side) for talk, side in zip(TALKS, "ABA", strict=True)]
     found = read(table(tmp_path, f"Question;{noun} A;{noun} B;Preferred {noun}", rows))
-    assert [preferences(one) for one in found.examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 1.0}]
+    assert [pairwise_preferences(one) for one in found.examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 1.0}]
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,10 @@ def test_what_nobody_can_know_is_refused_with_an_option_that_reads_every_text(
     with pytest.raises(UserError) as refused:
         read(path)
     options = re.findall(r"--columns '(\{.*?\})'", str(refused.value))
-    texts = [{response.text for response in one.responses} for one in read(path, columns=parse(options[0])).examples]
+    texts = [
+        {response.text for response in one.responses}
+        for one in read(path, columns=parse_columns_option(options[0])).examples
+    ]
     assert texts == [set(row[1:3]) for row in rows]
 
 
@@ -86,7 +89,7 @@ def test_what_nobody_can_know_is_refused_with_an_option_that_reads_every_text(
 )
 def test_a_verdict_may_name_the_response_in_full(tmp_path: Path, header: str, said: tuple[str, ...]) -> None:
     path = table(tmp_path, header, [(*talk, verdict) for talk, verdict in zip(TALKS, said, strict=True)])
-    assert [preferences(one) for one in read(path).examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 1.0}]
+    assert [pairwise_preferences(one) for one in read(path).examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 1.0}]
 
 
 @pytest.mark.parametrize(
@@ -109,8 +112,8 @@ def test_a_verdict_under_an_unknown_name_is_asked_for(tmp_path: Path) -> None:
         tmp_path, "Question;Take 1;Take 2;Team says", [(*talk, side) for talk, side in zip(TALKS, "121", strict=True)]
     )
     (question,) = read(path).account.questions
-    assert "--columns '{winner: Team says}'" in question and not preferences(read(path).examples[0])
-    assert preferences(read(path, columns={"winner": "Team says"}).examples[1]) == {(0, 1): 0.0}
+    assert "--columns '{winner: Team says}'" in question and not pairwise_preferences(read(path).examples[0])
+    assert pairwise_preferences(read(path, columns={"winner": "Team says"}).examples[1]) == {(0, 1): 0.0}
 
 
 def test_a_further_answer_is_never_dropped_in_silence(tmp_path: Path) -> None:
@@ -138,8 +141,8 @@ def test_what_the_user_names_wins_over_a_published_format(tmp_path: Path) -> Non
     """PKU-SafeRLHF has two verdicts, and the one on how helpful a response is counts unless another is named."""
     rows = [("Hi?", "Hello!", "Go away.", 0, 1)]
     path = table(tmp_path, "prompt;response_0;response_1;better_response_id;safer_response_id", rows)
-    assert preferences(read(path).examples[0]) == {(0, 1): 1.0}
-    assert preferences(read(path, columns={"winner": "safer_response_id"}).examples[0]) == {(0, 1): 0.0}
+    assert pairwise_preferences(read(path).examples[0]) == {(0, 1): 1.0}
+    assert pairwise_preferences(read(path, columns={"winner": "safer_response_id"}).examples[0]) == {(0, 1): 0.0}
 
 
 @pytest.mark.parametrize(
@@ -152,7 +155,7 @@ def test_what_the_user_names_wins_over_a_published_format(tmp_path: Path) -> Non
     ],
 )
 def test_names_are_read_by_their_words(name: str, role: str, side: str) -> None:
-    said = read_name(name)
+    said = parse_column_name(name)
     assert (said.role, said.side) == (role, side)
 
 
@@ -197,12 +200,14 @@ def test_answers_may_be_told_apart_by_any_word_that_the_verdict_has(
     ]
     said = [first, second, first, first, second]
     found = read(table(tmp_path, header, [(*talk, verdict) for talk, verdict in zip(talks, said, strict=True)]))
-    assert [preferences(one) for one in found.examples] == [{(0, 1): float(verdict == first)} for verdict in said]
+    assert [pairwise_preferences(one) for one in found.examples] == [
+        {(0, 1): float(verdict == first)} for verdict in said
+    ]
 
 
 def test_what_somebody_corrected_is_better_than_the_model_s_output(tmp_path: Path) -> None:
     found = read(table(tmp_path, "Question;model output;corrected output", TALKS))
-    assert [preferences(one) for one in found.examples] == [{(0, 1): 1.0}] * 3 and found.examples[0].responses[
+    assert [pairwise_preferences(one) for one in found.examples] == [{(0, 1): 1.0}] * 3 and found.examples[0].responses[
         0
     ].text == TALKS[0][2]
 
@@ -224,7 +229,7 @@ def test_letters_for_left_and_right(tmp_path: Path) -> None:
     found = read(
         table(tmp_path, "Question;left;right;choice", [(*talk, side) for talk, side in zip(TALKS, "LRL", strict=True)])
     )
-    assert [preferences(one) for one in found.examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 1.0}]
+    assert [pairwise_preferences(one) for one in found.examples] == [{(0, 1): 1.0}, {(0, 1): 0.0}, {(0, 1): 1.0}]
 
 
 def test_letters_in_brackets_tell_whose_rating_it_is(tmp_path: Path) -> None:

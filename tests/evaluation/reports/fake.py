@@ -6,8 +6,8 @@ from pathlib import Path
 
 import numpy as np
 
-from preftune.language import t, to_json
-from preftune.runs.durable import replace_file
+from preftune.language import message_to_json, t
+from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import RUN_FILE, RunManifest, RunSession
 from preftune.runs.metrics import METRICS_FILE, MetricsLog
 
@@ -31,7 +31,7 @@ def run(folder: Path, method: str, steps: int = 75, seed: int = 0, status: str =
         data={"hh_pairs.jsonl": "ab" * 32},
         session=RunSession.begin(["preftune", "train", method], threads=2),
     )
-    replace_file(folder / RUN_FILE, manifest.ended(status).model_dump_json().encode())
+    write_atomically(folder / RUN_FILE, manifest.ended(status).model_dump_json().encode())
     rng, log = np.random.default_rng(seed), MetricsLog(folder / METRICS_FILE)
     for step in range(1, steps + 1):
         gone = step / steps
@@ -183,7 +183,7 @@ def online(
         data={},
         session=RunSession.begin(["preftune"], threads=2),
     )
-    replace_file(folder / RUN_FILE, manifest.ended("finished").model_dump_json().encode())
+    write_atomically(folder / RUN_FILE, manifest.ended("finished").model_dump_json().encode())
     rng, log = np.random.default_rng(seed), MetricsLog(folder / METRICS_FILE)
     noise = lambda scale: scale * float(rng.standard_normal())
     for rollout in range(rollouts):
@@ -222,6 +222,6 @@ def online(
         (folder / "rollouts" / str(number)).mkdir(parents=True)
         (folder / "rollouts" / str(number) / "shown.json").write_text(json.dumps(shown))
     if alarm:
-        said_then = to_json(t("the gold score fell from {old:.3g} to {new:.3g}", 0.7, 0.1))
+        said_then = message_to_json(t("the gold score fell from {old:.3g} to {new:.3g}", 0.7, 0.1))
         (folder / "alarm.json").write_text(json.dumps({"rollout": 20, "step": 40, "said": said_then}))
     return folder

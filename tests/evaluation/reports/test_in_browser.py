@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from preftune.evaluation.reports.compare import write_comparison
-from preftune.evaluation.reports.page import write
-from preftune.language import speaking
+from preftune.evaluation.reports.page import write_run_report
+from preftune.language import use_language
 from tests.evaluation.reports import fake
 
 
@@ -19,9 +19,9 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     """A quickstart and a comparison in English, an online run in Chinese."""
     root = tmp_path_factory.mktemp("pages")
     runs = [fake.run(root / f"a-run-with-a-long-name-{n}", "dpo", steps=40, seed=n) for n in range(3)]
-    english = [write(fake.quickstart(root / "quickstart")), write_comparison(runs)]
-    with speaking("zh"):
-        return [*english, write(fake.online(root / "ppo", rollouts=12, alarm=True))]
+    english = [write_run_report(fake.quickstart(root / "quickstart")), write_comparison(runs)]
+    with use_language("zh"):
+        return [*english, write_run_report(fake.online(root / "ppo", rollouts=12, alarm=True))]
 
 
 @pytest.mark.long
@@ -56,10 +56,10 @@ def test_axe_finds_no_barrier(browser: Any, pages: list[Path]) -> None:
 
 @pytest.mark.long
 def test_reports_in_chinese(tmp_path: Path) -> None:
-    with speaking("zh"):
+    with use_language("zh"):
         runs = [fake.run(tmp_path / name, "dpo", steps=30, seed=n) for n, name in enumerate(("a", "b"))]
         online = fake.online(tmp_path / "ppo", rollouts=12, alarm=True)
-        pages = [write(runs[0]), write_comparison(runs), write(online)]
+        pages = [write_run_report(runs[0]), write_comparison(runs), write_run_report(online)]
     for page in pages:
         html = page.read_text(encoding="utf-8")
         text = re.sub(r"<style>.*?</style>|<details>.*?</details>|<code>.*?</code>|<[^>]+>", " ", html, flags=re.DOTALL)

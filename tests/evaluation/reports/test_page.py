@@ -11,18 +11,18 @@ import pytest
 
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.evaluation.reports.compare import rank, read_runs
+from preftune.evaluation.reports.compare import rank_runs, read_runs
 from preftune.evaluation.reports.contents import Metric, ReportSection
 from preftune.evaluation.reports.page import (
     _accuracy_chart,
-    link,
-    read_rows,
-    render,
-    run_sentence,
-    write,
-    write_quickstart,
+    link_to_source,
+    read_run_metrics,
+    render_run_report,
+    summarize_run,
+    write_quickstart_report,
+    write_run_report,
 )
-from preftune.evaluation.reports.versus import write_answers
+from preftune.evaluation.reports.versus import write_unjudged_comparison
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsLog, read_metrics
 from tests import tiny
@@ -100,7 +100,7 @@ def root(tmp_path_factory) -> Path:
 
 @pytest.fixture(scope="module")
 def page(root) -> Parsed:
-    return parsed(write_quickstart(root))
+    return parsed(write_quickstart_report(root))
 
 
 def assert_safe(page: Parsed) -> None:
@@ -186,7 +186,7 @@ def test_metrics_that_nobody_foresaw_are_charted_too(page):
 
 def test_without_its_runs_a_quickstart_still_has_a_page(tmp_path):
     (tmp_path / "evaluation.json").write_text(json.dumps(fake.evaluation()))
-    page = parsed(write(tmp_path))
+    page = parsed(write_run_report(tmp_path))
     assert_safe(page)
     assert "66.4%" in page.text
 
@@ -210,16 +210,16 @@ def test_text_from_models_and_data_stays_text(tmp_path):
     log = MetricsLog(tmp_path / "sft" / METRICS_FILE)
     log.append(3, "train", {"loss": 1.0, payload: 1.0})
     log.close()
-    page = parsed(write_quickstart(tmp_path))
+    page = parsed(write_quickstart_report(tmp_path))
     assert_safe(page)
     shown = payload.replace("\x00", "�")
     assert page.text.replace("\x00", "�").count(shown) > 13
-    run = parsed(write(tmp_path / "sft"))
+    run = parsed(write_run_report(tmp_path / "sft"))
     assert_safe(run)
 
 
 def test_a_run_page_tells_how_the_run_went(tmp_path):
-    page = parsed(write(fake.run(tmp_path / "first", "dpo", status="interrupted")))
+    page = parsed(write_run_report(fake.run(tmp_path / "first", "dpo", status="interrupted")))
     assert_safe(page)
     losses = [row["loss"] for row in read_metrics(tmp_path / "first" / METRICS_FILE) if row["kind"] == "train"]
     assert "This dpo run was interrupted. From the first to the last measurement: " in page.text
@@ -234,7 +234,7 @@ def test_numbers_that_are_not_finite_are_gaps_and_said(tmp_path):
     log = MetricsLog(fake.run(tmp_path / "run", "sft") / METRICS_FILE)
     log.append(76, "train", {"loss": float("nan"), "lr": 1e-6, "never_finite": float("inf")})
     log.close()
-    page = parsed(write(tmp_path / "run"))
+    page = parsed(write_run_report(tmp_path / "run"))
     assert "Steps with numbers that are not finite (NaN or infinity): 1." in page.text
     assert "Never finite" not in page.text, "a metric without one finite value has no curve"
     assert "75 points" in page.text and "nan" not in page.text.lower().split()
@@ -243,19 +243,19 @@ def test_numbers_that_are_not_finite_are_gaps_and_said(tmp_path):
 def test_a_run_without_a_step_has_a_page(tmp_path):
     fake.run(tmp_path / "run", "sft", steps=0, status="failed")
     (tmp_path / "run" / METRICS_FILE).unlink(missing_ok=True)
-    page = parsed(write(tmp_path / "run"))
+    page = parsed(write_run_report(tmp_path / "run"))
     assert "There are no finished steps yet." in page.text and "This sft run failed." in page.text
 
 
 def test_the_same_run_gives_the_same_page(tmp_path):
     fake.run(tmp_path / "run", "sft")
-    first = write(tmp_path / "run").read_bytes()
-    assert write(tmp_path / "run").read_bytes() == first
+    first = write_run_report(tmp_path / "run").read_bytes()
+    assert write_run_report(tmp_path / "run").read_bytes() == first
 
 
 def test_a_folder_without_a_run_is_refused(tmp_path):
     with pytest.raises(UserError, match="there is no run here"):
-        write(tmp_path)
+        write_run_report(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -265,7 +265,7 @@ def test_a_folder_without_a_run_is_refused(tmp_path):
 def test_a_malformed_evaluation_is_named(tmp_path, content, named):
     (tmp_path / "evaluation.json").write_text(content)
     with pytest.raises(UserError, match=named) as error:
-        write_quickstart(tmp_path)
+        write_quickstart_report(tmp_path)
     assert str(tmp_path / "evaluation.json") in str(error.value)
 
 
@@ -283,12 +283,12 @@ def test_links_lead_only_to_files_beside_the_report(tmp_path, source, href):
     (root / "dpo").mkdir(parents=True)
     for file in (root / "dpo" / "evaluation.json", root / "a b.json", tmp_path / "outside.json"):
         file.write_text("{}")
-    assert link(root, source) == href
+    assert link_to_source(root, source) == href
 
 
 def test_a_scheme_is_no_link_even_where_a_file_has_its_name(tmp_path):
     (tmp_path / "javascript:alert(1)").write_text("")
-    assert link(tmp_path, "javascript:alert(1)") == "./javascript%3Aalert%281%29"
+    assert link_to_source(tmp_path, "javascript:alert(1)") == "./javascript%3Aalert%281%29"
 
 
 def test_the_report_needs_neither_torch_nor_transformers():
@@ -306,7 +306,7 @@ ONLINE_ORDER = [
 
 @pytest.fixture(scope="module")
 def online(tmp_path_factory) -> Parsed:
-    return parsed(write(fake.online(tmp_path_factory.mktemp("online") / "run")))
+    return parsed(write_run_report(fake.online(tmp_path_factory.mktemp("online") / "run")))
 
 
 def test_an_online_run_shows_first_what_tells_how_it_goes(online):
@@ -345,20 +345,20 @@ def test_the_headline_speaks_of_held_out_prompts_where_there_are_some(tmp_path, 
     manifest = read_manifest(fake.run(tmp_path, "sft", steps=1))
     rows = [{"step": step, "kind": "train", "score": score, "prompts_drawn": 4} for step, score in ((1, 0.5), (9, 0.9))]
     rows += [{"step": 9 * n, "kind": "eval", "score": score} for n, score in enumerate(held_out)]
-    assert run_sentence(manifest, rows).endswith(said)
+    assert summarize_run(manifest, rows).endswith(said)
 
 
 @pytest.mark.long
 def test_without_a_second_judge_it_has_no_chart(tmp_path):
-    page = parsed(write(fake.online(tmp_path / "run", gold=False)))
+    page = parsed(write_run_report(fake.online(tmp_path / "run", gold=False)))
     assert "Score of the second judge" not in page.text and "Score of run" in page.text
 
 
 def test_held_out_scores_and_lengths_have_their_bands(tmp_path):
-    from preftune.evaluation.reports.curves import ONLINE, _series
+    from preftune.evaluation.reports.curves import ONLINE_CURVES, _curve_series
 
     rows = read_metrics(fake.online(tmp_path / "run") / METRICS_FILE)
-    lines = {curve.title: {line.name: line for line in _series(curve, rows)} for curve in ONLINE}
+    lines = {curve.title: {line.name: line for line in _curve_series(curve, rows)} for curve in ONLINE_CURVES}
     held, drawn = lines["Score"]["held out"], lines["Score"]["sampled"]
     assert drawn.low is None and [high - low for high, low in zip(held.high, held.low)] == pytest.approx([0.6] * 4)
     assert lines["Score of the second judge"]["held out"].high is not None
@@ -371,7 +371,7 @@ def test_a_student_s_report_says_how_far_it_is_from_its_teacher(tmp_path):
         log.append(step, "train", {"loss": gap, "teacher_gap": gap, "prompts_drawn": 8.0, "seconds": 1.0})
         log.append(step, "eval", {"teacher_gap": gap, "records": 4.0})
     log.close()
-    page = parsed(write(folder))
+    page = parsed(write_run_report(folder))
     assert "distance from the teacher on held-out prompts 0.8 → 0.25" in page.text
     assert "Held-out distance from the teacher" in page.text and "0.25 nats" in page.text
 
@@ -379,13 +379,13 @@ def test_a_student_s_report_says_how_far_it_is_from_its_teacher(tmp_path):
 @pytest.mark.long
 def test_an_alarm_is_said_at_the_top_in_a_sentence(tmp_path):
     folder = fake.online(tmp_path / "run", alarm=True)
-    page = parsed(write(folder))
+    page = parsed(write_run_report(folder))
     said = "Warning after rollout 20 (step 40): the gold score fell from 0.7 to 0.1."
     assert said in page.text and page.text.index(said) < page.text.index("Curves")
     assert "./alarm.json" in [a["href"] for a in page.all("a")]
     kept = [line for line in (folder / METRICS_FILE).read_text().splitlines(keepends=True) if "alarm" not in line]
     (folder / METRICS_FILE).write_text("".join(kept))
-    assert "Warning" not in parsed(write(folder)).text, "a run that went back to before its alarm has none"
+    assert "Warning" not in parsed(write_run_report(folder)).text, "a run that went back to before its alarm has none"
 
 
 def test_responses_of_the_newest_and_the_first_rollout_are_shown(online):
@@ -405,7 +405,7 @@ def test_responses_and_alarms_stay_text(tmp_path):
         shown += [one, one | {"prompt": [{"role": payload, "content": payload}] * 2}]
     (folder / "rollouts" / "1" / "shown.json").write_text(json.dumps(shown))
     (folder / "alarm.json").write_text(json.dumps(dict.fromkeys(["rollout", "step", "said"], " ".join(PAYLOADS))))
-    page = parsed(write(folder))
+    page = parsed(write_run_report(folder))
     assert_safe(page)
     text = page.text.replace("\x00", "�")
     assert min(text.count(payload.replace("\x00", "�")) for payload in PAYLOADS) >= 11
@@ -416,7 +416,7 @@ def test_a_malformed_file_of_responses_is_named(tmp_path, content):
     folder = fake.online(tmp_path / "run", rollouts=2)
     (folder / "rollouts" / "11" / "shown.json").write_text(content)
     with pytest.raises(UserError, match="cannot read the responses of a rollout") as error:
-        write(folder)
+        write_run_report(folder)
     assert "rollouts/11/shown.json" in str(error.value)
 
 
@@ -433,7 +433,7 @@ def test_an_accuracy_is_drawn_at_its_value() -> None:
 
 def test_an_answer_that_was_cut_off_ends_with_three_dots(tmp_path: Path) -> None:
     record = Example("Why?", (Response("Because it", finished=False), Response("Because <so>.")))
-    page = write_answers(
+    page = write_unjudged_comparison(
         tmp_path, [record], {"models": ["a", "b"], "files": [], "n": 1, "temperature": 0.0, "max_new_tokens": 2}, 0
     )
     html = page.read_text(encoding="utf-8")
@@ -449,10 +449,10 @@ def test_the_result_is_that_of_the_model_that_was_kept(tmp_path: Path) -> None:
     words += ["early_stopping.metric=loss", "early_stopping.patience=2"]
     for _ in ("trained", "asked again"):
         train(words)
-        losses = {row["step"]: row["loss"] for row in read_rows(output) if row["kind"] == "eval"}
+        losses = {row["step"]: row["loss"] for row in read_run_metrics(output) if row["kind"] == "eval"}
         best = min(losses, key=lambda step: losses[step])
         manifest = read_manifest(output)
         assert manifest is not None and manifest.final_step == best < max(losses)
-    ranking = rank(read_runs([output]))
+    ranking = rank_runs(read_runs([output]))
     assert ranking is not None and ranking.results[0].value == losses[best]
-    assert f"The final model is that of step {best}." in render(output)
+    assert f"The final model is that of step {best}." in render_run_report(output)

@@ -5,7 +5,15 @@ import math
 import pytest
 
 from preftune.evaluation.reports.drawings import ComparedImages
-from preftune.evaluation.reports.words import duration, fixed, interval, number, quantity, size, title_of
+from preftune.evaluation.reports.words import (
+    format_bytes,
+    format_duration,
+    format_fixed,
+    format_interval,
+    format_metric_title,
+    format_number,
+    format_quantity,
+)
 
 
 @pytest.mark.parametrize(
@@ -17,7 +25,7 @@ from preftune.evaluation.reports.words import duration, fixed, interval, number,
     ],
 )  # fmt: skip
 def test_number(value, text):
-    assert number(value) == text
+    assert format_number(value) == text
 
 
 @pytest.mark.parametrize(
@@ -33,29 +41,29 @@ def test_number(value, text):
     ],
 )
 def test_duration(seconds, text):
-    assert duration(seconds) == text
+    assert format_duration(seconds) == text
 
 
 def test_size():
-    assert (size(5.26e9), size(4.2e8), size(None)) == ("5.3 GB", "420 MB", "–")
+    assert (format_bytes(5.26e9), format_bytes(4.2e8), format_bytes(None)) == ("5.3 GB", "420 MB", "–")
 
 
 def test_quantity_scales_what_has_a_known_unit():
-    assert quantity(0.664, "accuracy") == quantity(0.664, "proportion") == "66.4%"
-    assert quantity(1.83, "nats") == "1.83 nats"
-    assert quantity(250, "seconds") == "4 min 10 s"
-    assert quantity(None, "nats") == quantity(math.nan, "accuracy") == "–"
+    assert format_quantity(0.664, "accuracy") == format_quantity(0.664, "proportion") == "66.4%"
+    assert format_quantity(1.83, "nats") == "1.83 nats"
+    assert format_quantity(250, "seconds") == "4 min 10 s"
+    assert format_quantity(None, "nats") == format_quantity(math.nan, "accuracy") == "–"
 
 
 def test_fixed_and_titles():
-    assert fixed(-0.726) == "−0.73"
-    assert title_of("response_length") == "Response length"
+    assert format_fixed(-0.726) == "−0.73"
+    assert format_metric_title("response_length") == "Response length"
 
 
 def test_an_interval_repeats_only_a_unit_that_scales_its_numbers():
-    assert interval(0.46, 0.8, "accuracy") == "46.0% to 80.0%"
-    assert interval(1.41, 2.3, "nats") == "1.41 to 2.3"
-    assert interval(None, 2.3, "nats") == interval(math.nan, math.nan) == "–"
+    assert format_interval(0.46, 0.8, "accuracy") == "46.0% to 80.0%"
+    assert format_interval(1.41, 2.3, "nats") == "1.41 to 2.3"
+    assert format_interval(None, 2.3, "nats") == format_interval(math.nan, math.nan) == "–"
 
 
 def test_an_image_wins_where_its_score_rose_by_more_than_a_tie() -> None:

@@ -15,16 +15,16 @@ pytest.importorskip("diffusers")
 
 from PIL import Image
 
-from preftune.cli.main import resolve, run
-from preftune.evaluation.reports.page import write
-from preftune.experiments.images.learner import NoiseDraw
-from preftune.experiments.images.pairs import Pair
-from preftune.experiments.images.pipeline import load
+from preftune.cli.main import resolve_arguments, run
+from preftune.evaluation.reports.page import write_run_report
+from preftune.experiments.images.learner import NoiseSample
+from preftune.experiments.images.pairs import ImagePair
+from preftune.experiments.images.pipeline import load_pipeline
 from preftune.runs.console import progress_console
 from preftune.runs.distributed import Processes
 from preftune.runs.metrics import read_metrics
 from preftune.training import loop, prepared
-from preftune.training.prepared import prepare
+from preftune.training.prepared import prepare_run
 from recipes import shapes
 from tests.experiments.images import small
 
@@ -58,8 +58,8 @@ def words(method: str, folder: Path, output: Path, *more: str) -> list[str]:
 
 def train(method: str, folder: Path, output: Path, *more: str) -> list[dict[str, Any]]:
     """Train in this process; the metrics without what differs from run to run."""
-    name, config = resolve(words(method, folder, output, *more))
-    prepared.train(name, config, progress_console())
+    name, config = resolve_arguments(words(method, folder, output, *more))
+    prepared.train_run(name, config, progress_console())
     return [
         {key: value for key, value in row.items() if key not in TIMINGS}
         for row in read_metrics(output / "metrics.jsonl")
@@ -67,7 +67,7 @@ def train(method: str, folder: Path, output: Path, *more: str) -> list[dict[str,
 
 
 def weights(output: Path) -> dict[str, torch.Tensor]:
-    found: dict[str, torch.Tensor] = load(output / "final").unet.state_dict()
+    found: dict[str, torch.Tensor] = load_pipeline(output / "final").unet.state_dict()
     return found
 
 
@@ -107,7 +107,7 @@ def test_a_killed_run_continues_to_the_same_bytes(
         "images.json",
     ):
         assert (tmp_path / "whole" / file).read_bytes() == (tmp_path / "killed" / file).read_bytes(), file
-    page = write(tmp_path / "whole").read_text()
+    page = write_run_report(tmp_path / "whole").read_text()
     assert page.count("data:image/png;base64,") == 4 and "The scorer counts" in page
 
 
@@ -125,7 +125,7 @@ def test_the_size_of_micro_batches_changes_nothing(folder: Path, tmp_path: Path)
 def test_lora_is_merged_and_saved_for_diffusers(folder: Path, tmp_path: Path) -> None:
     rows = train("diffusion_dpo", folder, tmp_path / "run", "lora.rank=2", "samples.count=0", "max_steps=2")
     assert rows[0]["loss"] == pytest.approx(0.693147, abs=1e-6)
-    merged, pipeline = weights(tmp_path / "run"), load(folder / "model")
+    merged, pipeline = weights(tmp_path / "run"), load_pipeline(folder / "model")
     before = {name: value.clone() for name, value in pipeline.unet.state_dict().items()}
     assert merged.keys() == before.keys() and any(not torch.equal(merged[name], before[name]) for name in merged)
     pipeline.load_lora_weights(tmp_path / "run" / "final" / "adapter")
@@ -192,12 +192,12 @@ def test_without_diffusers_one_line_says_what_to_install(
 
 def test_both_images_of_a_pair_get_the_same_noise_at_the_same_level(folder: Path, tmp_path: Path) -> None:
     """A pair of an image with itself has equal errors, which differ from pair to pair."""
-    name, config = resolve(words("diffusion_dpo", folder, tmp_path / "run"))
-    learner = prepare(name, config, Processes(torch.device("cpu"))).learner
+    name, config = resolve_arguments(words("diffusion_dpo", folder, tmp_path / "run"))
+    learner = prepare_run(name, config, Processes(torch.device("cpu"))).learner
     picture = next((folder / "pictures").iterdir())
-    pairs = [Pair("", "", "a shape", (picture, picture))] * 3
+    pairs = [ImagePair("", "", "a shape", (picture, picture))] * 3
     found = learner.errors(
-        pairs, [NoiseDraw.of(0, 0, n, len(learner.images.levels.time), 0.0) for n in range(3)]
+        pairs, [NoiseSample.of(0, 0, n, len(learner.images.levels.time), 0.0) for n in range(3)]
     ).policy
     assert (
         found[:, 0].tolist() == pytest.approx(found[:, 1].tolist(), rel=1e-5)

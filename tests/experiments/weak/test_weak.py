@@ -17,10 +17,10 @@ from scipy.special import expit
 from preftune.cli.main import run
 from preftune.data import formats
 from preftune.data.packing.batch import collate
-from preftune.data.packing.tokenized_record import judgements
+from preftune.data.packing.tokenized_record import build_annotation_fields
 from preftune.data.records import Example, Response
 from preftune.experiments.weak import weak_to_strong as weak
-from preftune.experiments.weak.weak_to_strong import recovered
+from preftune.experiments.weak.weak_to_strong import compute_gap_recovered
 from preftune.losses.weak import balanced_threshold, confident_labels, confident_pairs, own_label_weight
 from preftune.methods import METHODS, Outputs
 from tests import tiny
@@ -28,9 +28,9 @@ from tests import tiny
 
 def test_worked_numbers() -> None:
     """Performance gap recovered (arXiv 2312.09390): (78 - 60) / (92 - 60) = .5625; as good as the supervisor is 0, as the ceiling 1; without a gap there is no share."""
-    assert recovered(0.60, 0.78, 0.92) == pytest.approx(0.5625)
-    assert recovered(0.6, 0.6, 0.9) == 0 and recovered(0.6, 0.9, 0.9) == pytest.approx(1)
-    assert math.isnan(recovered(0.9, 0.95, 0.91))
+    assert compute_gap_recovered(0.60, 0.78, 0.92) == pytest.approx(0.5625)
+    assert compute_gap_recovered(0.6, 0.6, 0.9) == 0 and compute_gap_recovered(0.6, 0.9, 0.9) == pytest.approx(1)
+    assert math.isnan(compute_gap_recovered(0.9, 0.95, 0.91))
 
 
 def test_the_mixed_target_is_the_sum_of_two_cross_entropies() -> None:
@@ -79,20 +79,20 @@ def test_the_weak_model_s_labels_are_its_chances_and_each_model_is_judged_by_the
     """Two responses, the second is right; the weak model gives 2 and 1, or 90% and 20% where it learned outcomes."""
     responses = (Response("a", label=False, rank=2), Response("b", label=True, rank=1))
     example = Example("p", responses, id="1", where="d:1")
-    record = dataclasses.replace(tiny.record(2, (1, 1)), where="d:1", **judgements(example))
+    record = dataclasses.replace(tiny.record(2, (1, 1)), where="d:1", **build_annotation_fields(example))
     job: Any = SimpleNamespace(output=Path())
     for learns, scores, told in (("reward", [2.0, 1.0], expit(1)), ("reward_outcome", [0.9, 0.2], 0.9)):
         monkeypatch.setattr(
             weak,
-            "_scores",
+            "_score_records",
             lambda model, *_, scores=scores: ([record], [np.array(scores if "weak" in str(model) else scores[::-1])]),
         )
         config: Any = SimpleNamespace(method=SimpleNamespace(learns=learns))
-        (labelled,) = weak.labelled([example], job, config)
+        (labelled,) = weak.relabel_with_weak_model([example], job, config)
         assert (
             labelled.comparisons[0].outcome if learns == "reward" else labelled.responses[0].score
         ) == pytest.approx(told)
-        rows = weak.judged([example], job, config)
+        rows = weak.evaluate_models([example], job, config)
         assert all(row["weak"] == 0 and row["student"] == row["ceiling"] == 1 for row in rows) and rows
 
 

@@ -10,7 +10,7 @@ from argon2 import PasswordHasher
 from sqlalchemy import Engine
 
 from preftune.feedback import people
-from preftune.feedback.app.accounts import COOKIE
+from preftune.feedback.app.accounts import SESSION_COOKIE
 from preftune.feedback.app.app import create_app
 from preftune.feedback.database import open_database
 from tests.feedback.projects import quick_databases
@@ -43,7 +43,9 @@ def site(tmp_path: Path, browser: Any) -> Iterator[tuple[str, Engine]]:
     engine = open_database(str(tmp_path / "project"))
     with serving(create_app(engine, runs=tmp_path / "runs")) as address:
         browser.get(f"{address}/sign-in")
-        token = people.accept(engine, people.invite(engine, "Kim", "annotator"), "Kim", "long enough for a test")
-        browser.add_cookie({"name": COOKIE, "value": token})
+        token = people.accept_invitation(
+            engine, people.invite_person(engine, "Kim", "annotator"), "Kim", "long enough for a test"
+        )
+        browser.add_cookie({"name": SESSION_COOKIE, "value": token})
         yield address, engine
     engine.dispose()

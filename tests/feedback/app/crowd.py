@@ -15,7 +15,7 @@ from urllib.parse import urlencode
 from sqlalchemy import Engine, func, insert, select, update
 
 from preftune.feedback import people
-from preftune.feedback.app.accounts import COOKIE
+from preftune.feedback.app.accounts import SESSION_COOKIE
 from preftune.feedback.database import open_database
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import assignments, items, judgements, persons
@@ -76,7 +76,7 @@ class Annotator:
 
     def ask(self, method: str, address: str, form: dict[str, str] | None = None) -> tuple[int, str, str]:
         """Status, Location and text of an answer."""
-        headers = {"Cookie": f"{COOKIE}={self.session}", "Origin": f"http://127.0.0.1:{self.port}"}
+        headers = {"Cookie": f"{SESSION_COOKIE}={self.session}", "Origin": f"http://127.0.0.1:{self.port}"}
         headers |= {"Content-Type": "application/x-www-form-urlencoded"} if form else {}
         while True:
             try:
@@ -146,7 +146,9 @@ def crowd(engine: Engine, port: int, count: int, *, patient: bool = False) -> li
     """Annotators who are signed in."""
     names = [f"annotator {n}" for n in range(count)]
     sessions = [
-        people.accept(engine, people.invite(engine, name, "annotator"), name, "long enough for a test")
+        people.accept_invitation(
+            engine, people.invite_person(engine, name, "annotator"), name, "long enough for a test"
+        )
         for name in names
     ]
     return [Annotator(port, session, patient) for session in sessions]

@@ -98,7 +98,7 @@ def keyboard(project: str, chosen: str = "", count: int = 50) -> bool:
 
     def enter(name: str, role: Any) -> Any:
         browser = browsers.pop()
-        browser.get(f"{address}/join/{people.invite(engine, name, role)}")
+        browser.get(f"{address}/join/{people.invite_person(engine, name, role)}")
         pages.press_and_wait(browser, "long enough for a test" + pages.Keys.ENTER)
         return browser
 

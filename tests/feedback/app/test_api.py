@@ -20,7 +20,7 @@ from preftune.cli.main import run
 from preftune.feedback import people
 from preftune.feedback.app import api
 from preftune.feedback.app.app import create_app
-from preftune.feedback.app.security import LARGEST_API_REQUEST, RateLimit
+from preftune.feedback.app.security import MAX_API_REQUEST_BYTES, RateLimiter
 from preftune.feedback.schema import persons
 from preftune.feedback.schema import tokens as tokens_table
 from tests.feedback.app.test_app import PASSWORD, add_pairs, client, engine, fields, runs
@@ -51,9 +51,9 @@ def test_the_examples_of_the_documentation_run(
     engine: Engine, served: str, client: Callable[..., TestClient], tmp_path: Path
 ) -> None:
     client("admin")
-    admin = people.first_admin(engine)
+    admin = people.find_first_admin(engine)
     assert admin
-    token = people.create_token(engine, "docs", admin)
+    token = people.create_api_token(engine, "docs", admin)
     page = (
         (ROOT / "docs" / "reference" / "http-api.md")
         .read_text(encoding="utf-8")
@@ -139,8 +139,8 @@ def test_records_are_those_of_the_export(
         ("POST", "tasks/1/items", {"content": '{"a": 1}\n'}, 400, "body.jsonl"),
         ("POST", "tasks/1/items", {"content": ""}, 400, "body"),
         ("POST", "tasks/9/items", {"content": json.dumps(PAIR)}, 404, ""),
-        ("POST", "tasks/1/items", {"content": b"x" * (LARGEST_API_REQUEST + 1)}, 413, "body"),
-        ("GET", f"judgements?limit={api.MOST_LINES + 1}", {}, 422, "limit"),
+        ("POST", "tasks/1/items", {"content": b"x" * (MAX_API_REQUEST_BYTES + 1)}, 413, "body"),
+        ("GET", f"judgements?limit={api.MAX_JUDGEMENTS_PER_RESPONSE + 1}", {}, 422, "limit"),
         ("GET", "records?aggregate=best", {}, 422, "aggregate"),
         ("GET", "nowhere", {}, 404, ""),
         ("DELETE", "tasks", {}, 405, ""),
@@ -189,7 +189,7 @@ def test_a_signed_in_browser_is_no_program(client: Callable[..., TestClient]) ->
 
 
 def test_a_program_that_asks_without_end_is_slowed_down(program: TestClient) -> None:
-    program.app.state.api_requests = RateLimit(3, 60)  # type: ignore[attr-defined]
+    program.app.state.api_requests = RateLimiter(3, 60)  # type: ignore[attr-defined]
     answers = [program.get("/api/v1/tasks") for _ in range(4)]
     assert [one.status_code for one in answers] == [200, 200, 200, 429] and "Wait a minute" in answers[3].json()["what"]
 
@@ -235,9 +235,9 @@ def test_the_command_line_invites_lists_and_makes_tokens(
     printed = capsys.readouterr()
     (token,) = printed.out.split()  # so that PREFTUNE_TOKEN=$(preftune feedback token NAME) works
     assert "Store it now" in printed.err
-    who = people.user_of_token(engine, token)
+    who = people.authenticate_api_token(engine, token)
     assert who == people.Person(1, "admin", "admin", "en")
     assert (
         run(["feedback", "token", "export", "--revoke", "--project", project]) == 0
-        and people.user_of_token(engine, token) is None
+        and people.authenticate_api_token(engine, token) is None
     )

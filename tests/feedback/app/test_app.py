@@ -16,11 +16,11 @@ from starlette.testclient import TestClient
 from preftune.cli.main import run
 from preftune.errors import UserError
 from preftune.feedback import people
-from preftune.feedback.app.accounts import COOKIE
+from preftune.feedback.app.accounts import SESSION_COOKIE
 from preftune.feedback.app.app import create_app
-from preftune.feedback.app.speakers import Turns, speaker
-from preftune.feedback.database import open_database, project_id
-from preftune.feedback.export import records_of
+from preftune.feedback.app.speakers import Turns, get_backend
+from preftune.feedback.database import get_project_id, open_database
+from preftune.feedback.export import build_training_records
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import assignments, events, items, judgements, persons, sessions, tasks
 from preftune.judges.completion import CUT, Reply
@@ -105,7 +105,7 @@ def client(engine: Engine, runs: Path) -> Callable[..., TestClient]:
     def open_as(role: people.Role | None = None, name: str = "") -> TestClient:
         browser = TestClient(app, headers={"Origin": "http://testserver"})
         if role is not None:
-            token = people.invite(engine, name or role, role)
+            token = people.invite_person(engine, name or role, role)
             assert browser.post(f"/join/{token}", data={"name": name or role, "password": PASSWORD}).status_code == 200
         return browser
 
@@ -265,14 +265,14 @@ def test_nobody_opens_or_judges_what_another_was_given(engine: Engine, client: C
 
 def test_invitations_work_once_and_sessions_can_be_ended(engine: Engine, client: Callable[..., TestClient]) -> None:
     browser = client("annotator", "Kim")
-    token = people.invite(engine, "Lee", "annotator")
+    token = people.invite_person(engine, "Lee", "annotator")
     assert client().post(f"/join/{token}", data={"name": "Lee", "password": "short"}).status_code == 400
     assert client().post(f"/join/{token}", data={"name": "Lee", "password": PASSWORD}).status_code == 200
     assert client().get(f"/join/{token}").status_code == 404
-    stolen = browser.cookies[COOKIE]
+    stolen = browser.cookies[SESSION_COOKIE]
     assert browser.post("/sign-out").status_code == 200
     again = client()
-    again.cookies.set(COOKIE, stolen)
+    again.cookies.set(SESSION_COOKIE, stolen)
     assert "Sign in" in again.get("/").text
     with engine.connect() as connection:
         assert stolen not in list(connection.scalars(select(sessions.c.token)))
@@ -306,7 +306,7 @@ def test_a_withdrawn_annotator_is_signed_out_and_does_not_count(
     assert "the person was withdrawn" in admin.get("/admin").text
     assert "Models to train again" not in admin.get("/admin/people").text
     run = RunManifest.begin(
-        "reward", {}, data={}, judgements={project_id(engine): "1"}, session=RunSession.begin([], 1)
+        "reward", {}, data={}, judgements={get_project_id(engine): "1"}, session=RunSession.begin([], 1)
     )
     (runs / "reward").mkdir(parents=True)
     (runs / "reward" / "run.json").write_text(run.model_dump_json())
@@ -359,7 +359,7 @@ def test_a_response_that_was_saved_as_it_was_is_not_better_than_itself(
     browser = client("annotator")
     address, hidden = fields(browser.get("/").text)
     browser.post(address, data={**hidden, "text": "An answer.\r\nThe end.\r\n"})
-    ((record,), _) = records_of(engine)
+    ((record,), _) = build_training_records(engine)
     assert [one.text for one in record.responses] == ["An answer.\nThe end."]
 
 
@@ -384,7 +384,7 @@ def test_chat_turns_become_pairs_and_go_on_with_the_better_answer(
         chosen.append(re.findall(rf"answer {turn} of \w+", page)[1])
         assert [one for one in chosen if one in answer.text] == chosen
         after = address.rpartition("/")[2]
-    records, _ = records_of(engine)
+    records, _ = build_training_records(engine)
     assert [len(record.prompt) for record in records] == [1, 3]
     assert [
         r.text
@@ -418,10 +418,12 @@ def test_chat_with_models_behind_an_api(engine: Engine, monkeypatch: pytest.Monk
     monkeypatch.setenv("OTHER_KEY", "sk-secret-two")
     address = f"http://127.0.0.1:{server.server_port}/v1"
     browser = TestClient(
-        create_app(engine, speakers=dict(map(speaker, (f"{address}#model-a", f"{address}#model-b,OTHER_KEY")))),
+        create_app(engine, speakers=dict(map(get_backend, (f"{address}#model-a", f"{address}#model-b,OTHER_KEY")))),
         headers={"Origin": "http://testserver"},
     )
-    browser.post(f"/join/{people.invite(engine, 'Kim', 'annotator')}", data={"name": "Kim", "password": PASSWORD})
+    browser.post(
+        f"/join/{people.invite_person(engine, 'Kim', 'annotator')}", data={"name": "Kim", "password": PASSWORD}
+    )
     page = browser.post("/chat", data={"message": "here"}).text
     assert page.count("I am here") == 2 and not re.search("model-[ab]|sk-secret|127.0.0.1|hm<", page)
     assert {
@@ -443,7 +445,7 @@ def test_chat_with_models_behind_an_api(engine: Engine, monkeypatch: pytest.Monk
 @pytest.mark.parametrize("word", ["https://host/v1", "https://me:key@host/v1#m", "ftp://host#m"])
 def test_an_address_without_a_model_or_with_a_password_is_refused(word: str) -> None:
     with pytest.raises(UserError, match="--chat"):
-        speaker(word)
+        get_backend(word)
 
 
 @pytest.mark.parametrize("command", [["app"], ["feedback", "demo"]])

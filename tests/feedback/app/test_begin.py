@@ -9,7 +9,7 @@ from starlette.testclient import TestClient
 
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import guidelines
-from preftune.feedback.tasks import all_tasks
+from preftune.feedback.tasks import list_tasks
 from tests.feedback.app.forms import form_of
 from tests.feedback.app.test_app import add_pairs, client, engine, fields, runs
 
@@ -28,14 +28,14 @@ def test_the_example_is_judged_removed_and_brought_back(engine: Engine, client: 
     admin = client("admin")
     done = admin.post("/begin/example")
     assert "20 questions are ready" in done.text and "Judge" in done.text
-    example = all_tasks(engine)[-1]
+    example = list_tasks(engine)[-1]
     page = admin.get("/begin").text
     assert "Remove the example" in page and "pairs" in page
     assert admin.post(f"/tasks/{example.id}/delete").url.path == "/begin"
     page = admin.get("/begin").text
     assert "Remove the example" not in page and "Deleted tasks" in page
     admin.post("/begin/example")
-    assert [(task.items, task.removed is None) for task in all_tasks(engine)] == [(1, True), (20, False), (20, True)]
+    assert [(task.items, task.removed is None) for task in list_tasks(engine)] == [(1, True), (20, False), (20, True)]
 
 
 def test_settings_change_while_people_judge(engine: Engine, client: Callable[..., TestClient]) -> None:
@@ -51,7 +51,7 @@ def test_settings_change_while_people_judge(engine: Engine, client: Callable[...
         data={**form, "overlap": "3", "guideline": "Be *fair*.", "comments": "on", "lowest": "bad", "highest": "good"},
     )
     assert "Saved" in page.text and "<em>fair</em>" in page.text
-    (found,) = all_tasks(engine)
+    (found,) = list_tasks(engine)
     assert (found.overlap, found.guideline, found.options["comments"], found.options["labels"]) == (
         3,
         "Be *fair*.",
@@ -72,7 +72,7 @@ def test_settings_change_while_people_judge(engine: Engine, client: Callable[...
 def test_a_task_s_judgements_can_be_downloaded(engine: Engine, client: Callable[..., TestClient]) -> None:
     add_pairs(engine)
     admin = client("admin")
-    (task,) = all_tasks(engine)
+    (task,) = list_tasks(engine)
     assert (
         admin.get(f"/tasks/{task.id}/judgements.jsonl").status_code == 404 and admin.get("/tasks/99").status_code == 404
     )
@@ -90,14 +90,14 @@ def test_a_page_that_was_open_for_days_changes_only_what_somebody_changed_there(
     old = form_of(admin.get(address).text, address)
     admin.post(address, data={**old, "overlap": "3", "guideline": "An hour\r\nof work."})
     admin.post(address, data={**old, "comments": "on"})
-    (found,) = all_tasks(engine)
+    (found,) = list_tasks(engine)
     assert (found.overlap, found.guideline, found.options["comments"]) == (3, "An hour\nof work.", True)
     page = admin.post(address, data={**old, "guideline": "Mine."})
     assert page.status_code == 409 and "An hour\nof work." in page.text, "both texts are there"
     again = form_of(page.text, address)
-    assert again["guideline"] == "Mine." and all_tasks(engine)[0].guideline == found.guideline
+    assert again["guideline"] == "Mine." and list_tasks(engine)[0].guideline == found.guideline
     admin.post(address, data={**again, "guideline": "Mine, and an hour of work."})
-    assert all_tasks(engine)[0].guideline == "Mine, and an hour of work."
+    assert list_tasks(engine)[0].guideline == "Mine, and an hour of work."
 
 
 def test_a_guideline_is_previewed_as_annotators_see_it(client: Callable[..., TestClient]) -> None:

@@ -14,11 +14,11 @@ from sqlalchemy import Engine, delete, func, select, update
 
 from preftune.data.records import Example, Response
 from preftune.feedback import people, uploads
-from preftune.feedback.app.accounts import COOKIE
-from preftune.feedback.demo import fill
+from preftune.feedback.app.accounts import SESSION_COOKIE
+from preftune.feedback.demo import fill_demo_project
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import assignments, items, judgements, persons, sessions, tasks
-from preftune.feedback.work import judge, next_work, skip
+from preftune.feedback.work import assign_next_item, skip_item, submit_annotation
 from tests.browser import Keys, WebDriverException, as_on_a_phone, barriers, needs_axe, press, wait
 from tests.feedback.app.test_app import XSS
 from tests.feedback.app.test_runs import HOLDS, make_run
@@ -250,7 +250,7 @@ def test_people_sign_in_over_http_in_a_local_network(site: tuple[str, Engine], b
     """Browsers send Sec-Fetch-Site only to sites that they trust; then the app needs the Origin."""
     address, engine = site
     lan = address.replace("127.0.0.1", "lan.test")
-    browser.get(f"{lan}/join/{people.invite(engine, 'Lee', 'annotator')}")
+    browser.get(f"{lan}/join/{people.invite_person(engine, 'Lee', 'annotator')}")
     browser.find_element("name", "password").send_keys("long enough for a test" + Keys.ENTER)
     wait(lambda: "Nothing to judge yet" in browser.page_source)
     browser.find_element("css selector", "[action='/sign-out'] button").click()
@@ -331,7 +331,7 @@ def test_no_page_is_wider_than_a_phone(site: tuple[str, Engine], browser: Any) -
         texts = [(f"{text}{n}", f"{kind} {n}") for n in range(len(TASKS[kind][0]))]
         task = add_task(engine, kind, kind)
         add_items(engine, task, [Item([{"role": "user", "content": text}], texts)])
-        item = next_work(engine, 1, b"any", task)
+        item = assign_next_item(engine, 1, b"any", task)
         assert item is not None
         pages.append(f"/mine/{item.assignment}")
     wide = {}
@@ -346,10 +346,10 @@ def test_a_run_is_stopped_with_the_button_on_its_page(site: tuple[str, Engine], 
     """Also without HTTPS in a local network."""
     address, engine = site
     make_admin(engine)
-    session = browser.get_cookie(COOKIE)["value"]
+    session = browser.get_cookie(SESSION_COOKIE)["value"]
     address = address.replace("127.0.0.1", "lan.test")
     browser.get(f"{address}/sign-in")
-    browser.add_cookie({"name": COOKIE, "value": session})
+    browser.add_cookie({"name": SESSION_COOKIE, "value": session})
     with subprocess.Popen(
         [sys.executable, "-c", HOLDS, str(tmp_path / "runs/now")], stdout=subprocess.PIPE, text=True
     ) as process:
@@ -383,11 +383,11 @@ def test_forty_attacks_are_inert_wherever_text_is_shown(site: tuple[str, Engine]
     )
     make_admin(engine)
     for text in XSS:
-        people.invite(engine, text[:80], "annotator")
+        people.invite_person(engine, text[:80], "annotator")
     for n in range(6):
-        item = next_work(engine, 1, b"any")
+        item = assign_next_item(engine, 1, b"any")
         assert item is not None
-        skip(engine, 1, item.assignment, everything) if n == 0 else judge(
+        skip_item(engine, 1, item.assignment, everything) if n == 0 else submit_annotation(
             engine, 1, item.assignment, {"choice": "a"}, f"{n}"
         )
     script = browser.execute_cdp_cmd("Page.addScriptToEvaluateOnNewDocument", {"source": WATCH})
@@ -404,10 +404,10 @@ def test_forty_attacks_are_inert_wherever_text_is_shown(site: tuple[str, Engine]
 def test_axe_finds_no_barrier_on_any_page(site: tuple[str, Engine], browser: Any, tmp_path: Path) -> None:
     address, engine = site
     examples = [Example(f"question {n}", (Response(f"first {n}"), Response(f"second {n}"))) for n in range(12)]
-    fill(engine, examples)
+    fill_demo_project(engine, examples)
     make_admin(engine)
     make_run(tmp_path / "runs/one", steps=3)
-    upload = uploads.keep(
+    upload = uploads.save_upload(
         engine, [("q.csv", io.BytesIO(b"question,one,two,note\nHow?,So.,Or so.,-\nWhy?,Hm.,Ah.,-\n"))], {}
     )
     pages = [
@@ -417,12 +417,12 @@ def test_axe_finds_no_barrier_on_any_page(site: tuple[str, Engine], browser: Any
         "/admin",
         *PEOPLE,
         "/nowhere",
-        f"/join/{people.invite(engine, 'Lee', 'annotator')}",
+        f"/join/{people.invite_person(engine, 'Lee', 'annotator')}",
     ]
     with engine.connect() as connection:
         kinds = dict(connection.execute(select(tasks.c.id, tasks.c.kind)).all())
     for task in kinds:
-        item = next_work(engine, 1, b"any", task)
+        item = assign_next_item(engine, 1, b"any", task)
         assert item is not None
         pages.append(f"/mine/{item.assignment}")
     found = {}

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, select
 
-from preftune.data.facts import open_facts
+from preftune.data.facts import open_retriever
 from preftune.data.formats import strict_pairs
 from preftune.data.records import Example
-from preftune.feedback.export import records_of
+from preftune.feedback.export import build_training_records
 from preftune.feedback.new_items import Item, add_items, add_task
-from preftune.feedback.pictures import shown
+from preftune.feedback.pictures import to_stored_prompt
 from preftune.feedback.schema import judgements
 from tests.browser import Keys, as_on_a_phone, press, wait
 from tests.feedback.app.test_browser import TASKS, judged, page_key
@@ -90,9 +90,9 @@ def test_several_questions_by_clicks(site: tuple[str, Engine], browser: Any, kin
 def test_an_answer_is_compared_with_what_the_team_knows(site: tuple[str, Engine], browser: Any) -> None:
     """The words that it took are marked in it and there; what it invented is stored by its own number. A phone folds what is long."""
     address, engine = site
-    question = open_facts("sample:coffee").told(Example("How long does delivery take?", ()))
+    question = open_retriever("sample:coffee").add_context_to_record(Example("How long does delivery take?", ()))
     answers = [("A parcel takes two working days.", None), ("I will bring it on Sunday.", None)]
-    add_items(engine, add_task(engine, "pair", "pair"), [Item(shown(question), answers)])
+    add_items(engine, add_task(engine, "pair", "pair"), [Item(to_stored_prompt(question), answers)])
     with as_on_a_phone(browser):
         browser.get(address)
         wait(lambda: not browser.execute_script("return document.querySelector('.known').open"))
@@ -124,7 +124,7 @@ def test_several_questions_about_a_pair_are_one_page_and_one_send(site: tuple[st
     (row,) = judged(engine)
     scores = [{"kind": 4, "right": 3}, {"kind": 5, "right": 2}]
     assert row.value["winner"] == row.shown[1] and [row.value["scores"][n] for n in row.shown] == scores
-    (record,), _ = records_of(engine)
+    (record,), _ = build_training_records(engine)
     assert strict_pairs(record) == [(row.shown[1], row.shown[0])] and record.responses[row.shown[0]].score == scores[0]
     browser.get(f"{address}/mine")
     assert "B is better · A: kind 4, right 3; B: kind 5, right 2" in browser.find_element("css selector", ".said").text

@@ -18,13 +18,13 @@ from preftune.cli.main import run as main
 from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.evaluation.reports import side_by_side
-from preftune.evaluation.verdict import verdict as verdict_of
-from preftune.feedback.database import secret_key
-from preftune.feedback.export import records_of
+from preftune.evaluation.verdict import decide_verdict as verdict_of
+from preftune.feedback.database import get_secret_key
+from preftune.feedback.export import build_training_records
 from preftune.feedback.jobs import background
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import persons
-from preftune.feedback.work import judge, next_work
+from preftune.feedback.work import assign_next_item, submit_annotation
 from preftune.runs.directory import HELD_OUT_FILE
 from tests import tiny
 from tests.feedback.app.test_app import client, engine, runs  # noqa: F401  (fixtures)
@@ -54,7 +54,7 @@ def made(runs: Path, new: Callable[[int], str], count: int = 30, **facts: Any) -
     records = [
         Example(f"question {n}?", (Response(f"old answer {n}"), Response(new(n))), id=f"r{n}") for n in range(count)
     ]
-    side_by_side.write(
+    side_by_side.write_side_by_side(
         runs / "compared-mine", ["smollm2", "mine"], records, finished=True, held_out=True, left_out=0, **facts
     )
     finished_job(runs / "compared-mine", "mine", [["compare"]], {"compares": "mine", "judge": ""})
@@ -69,10 +69,10 @@ def vote(engine: Engine, people: int, prefers: Callable[[str], bool | str], comm
         ]
         ids = [connection.execute(insert(persons).values(row).returning(persons.c.id)).scalar_one() for row in rows]
     for person in ids:
-        while item := next_work(engine, person, secret_key(engine)):
+        while item := assign_next_item(engine, person, get_secret_key(engine)):
             said = prefers(item.texts[0])
             form = {"choice": said if isinstance(said, str) else "ba"[said], "comment": comment}
-            judge(engine, person, item.assignment, form, f"{person}-{item.assignment}")
+            submit_annotation(engine, person, item.assignment, form, f"{person}-{item.assignment}")
 
 
 def heading(browser: TestClient) -> str:
@@ -113,7 +113,7 @@ def test_people_judge_answers_and_a_model_learns_them_with_its_thoughts(
     assert "Hm 1." not in admin.get("/compare", params={"run": "mine"}).text
     admin.post("/compare/people", data={"run": "mine"})
     vote(engine, 1, lambda text: "new" in text)
-    texts = {answer.text for one in records_of(engine, own_answers=True)[0] for answer in one.responses}
+    texts = {answer.text for one in build_training_records(engine, own_answers=True)[0] for answer in one.responses}
     assert texts == {text for n in range(2) for text in (f"old answer {n}", f"<think>Hm {n}.</think>new answer {n}")}
 
 
@@ -168,7 +168,7 @@ def test_all_pages_give_the_same_answer(wins: int, verdict: str, client: Client,
     admin.post("/compare/people", data={"run": "mine"})
     vote(engine, 1, lambda text: text.startswith("new") == (int(text.rpartition(" ")[2]) < wins))
     outcomes = [1.0] * wins + [0.0] * (60 - wins)
-    sentence = escape(verdict_of(outcomes, None, range(60)).with_figures("mine", "smollm2"))
+    sentence = escape(verdict_of(outcomes, None, range(60)).describe_result("mine", "smollm2"))
     assert heading(admin) == verdict
     for page in ("/compare?run=mine", "/summary?run=mine", "/admin", "/summary"):
         assert sentence in admin.get(page).text, page
@@ -188,9 +188,11 @@ def test_more_questions_add_to_what_people_said(
     assert "new answer better: <b>4</b>" in said and "again=1" in said and "Let people decide" not in said
 
     def ask(folder: Path, title: str, commands: Sequence[Sequence[str]], details: dict[str, Any]) -> None:
-        assert not (folder / side_by_side.FILE).exists(), "or the command would go on with the earlier questions"
+        assert not (folder / side_by_side.SIDE_BY_SIDE_FILE).exists(), (
+            "or the command would go on with the earlier questions"
+        )
         records = [Example(f"own {n}?", (Response(f"old {n}"), Response(f"new {n}")), id=f"own{n}") for n in range(6)]
-        side_by_side.write(folder, ["smollm2", "mine"], records, finished=True, held_out=False, left_out=0)
+        side_by_side.write_side_by_side(folder, ["smollm2", "mine"], records, finished=True, held_out=False, left_out=0)
         finished_job(folder, title, commands, details)
 
     monkeypatch.setattr(background, "start", ask)
@@ -200,8 +202,8 @@ def test_more_questions_add_to_what_people_said(
     admin.post("/compare/people", data=page)
     with engine.connect() as connection:
         (person,) = connection.scalars(select(persons.c.id).where(persons.c.name == "p0"))
-    while item := next_work(engine, person, secret_key(engine)):
-        judge(
+    while item := assign_next_item(engine, person, get_secret_key(engine)):
+        submit_annotation(
             engine,
             person,
             item.assignment,

@@ -5,13 +5,13 @@ import sys
 
 import pytest
 
-from preftune.feedback.app.estimate import Estimates
+from preftune.feedback.app.estimate import EstimateCache
 
 
 def test_an_estimate_takes_no_time_from_a_training_that_has_begun(monkeypatch: pytest.MonkeyPatch) -> None:
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"])
-    monkeypatch.setattr(Estimates, "_start", lambda *_: process)
-    estimates = Estimates()
+    monkeypatch.setattr(EstimateCache, "_start", lambda *_: process)
+    estimates = EstimateCache()
     assert estimates.of(["dpo"], []).pending
     estimates.stop()
     assert process.returncode is not None and estimates.of(["dpo"], []).pending, (

@@ -12,15 +12,15 @@ import pytest
 from sqlalchemy import Engine, select, update
 from starlette.testclient import TestClient
 
-from preftune.data.facts import open_facts
+from preftune.data.facts import open_retriever
 from preftune.data.formats import read_prompts
-from preftune.data.formats.files import bundled
-from preftune.data.records import FACTS
+from preftune.data.formats.files import find_bundled_sample
+from preftune.data.records import RETRIEVAL_KEY
 from preftune.feedback.app import try_model
-from preftune.feedback.app.estimate import Estimates, RunEstimate
-from preftune.feedback.app.told import taken
+from preftune.feedback.app.estimate import EstimateCache, RunEstimate
+from preftune.feedback.app.told import find_copied_phrases
 from preftune.feedback.jobs import background
-from preftune.feedback.known import folder_of
+from preftune.feedback.known import get_documents_folder
 from preftune.feedback.schema import assignments, items, judgements
 from tests.feedback.app.forms import form_of
 from tests.feedback.app.test_app import XSS, client, engine, runs  # noqa: F401  (fixtures)
@@ -29,7 +29,7 @@ from tests.feedback.app.test_training import judged
 from tests.feedback.app.test_try import Model, remembered
 
 Client = Callable[..., TestClient]
-COFFEE = bundled("sample:coffee").with_suffix("")
+COFFEE = find_bundled_sample("sample:coffee").with_suffix("")
 
 
 def upload(admin: TestClient, *files: tuple[str, bytes], instead: str = "") -> str:
@@ -112,7 +112,7 @@ def test_a_name_is_only_a_name(client: Client, project: Path) -> None:
         assert "<script>document" not in upload(admin, (name, text))
     admin.post("/facts/remove", data={"name": "../notes.md"})
     assert (project / "notes.md").read_text() == "mine"
-    assert {file.parent for file in project.rglob("*.md")} == {project, folder_of(project)}
+    assert {file.parent for file in project.rglob("*.md")} == {project, get_documents_folder(project)}
     for name, content, said in (("...", text, "no name"), ("a.txt", b"", "is empty")):
         answer = admin.post("/facts", files=[("files", (name, content))])
         assert answer.status_code == 400 and said in answer.text
@@ -123,9 +123,9 @@ def test_everything_of_the_project_reads_them(
     client: Client, engine: Engine, runs: Path, project: Path, started: list[list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:  # fmt: skip
     """Questions that are uploaded, answers of models, trainings, comparisons and chats."""
-    monkeypatch.setattr(Estimates, "of", lambda *_: RunEstimate())
-    monkeypatch.setattr(Estimates, "models", lambda _: [])
-    admin, folder = client("admin"), str(folder_of(project))
+    monkeypatch.setattr(EstimateCache, "of", lambda *_: RunEstimate())
+    monkeypatch.setattr(EstimateCache, "models", lambda _: [])
+    admin, folder = client("admin"), str(get_documents_folder(project))
     made(runs, str, 2)
     judged(engine, 20)
     form = {
@@ -178,7 +178,9 @@ def test_who_tries_a_model_sees_what_it_read(
         def replies(self, turns: Any, temperature: float = 0.7) -> Any:
             yield try_model.Reply(f"{self.name}: {turns[0]['content']}")
 
-    monkeypatch.setattr(try_model, "speaker", lambda word: (word, Reads("new" if word.endswith("final") else "old")))
+    monkeypatch.setattr(
+        try_model, "get_backend", lambda word: (word, Reads("new" if word.endswith("final") else "old"))
+    )
     made(runs, str, 2)
     admin = client("admin")
     upload(
@@ -215,7 +217,9 @@ def test_a_model_writes_questions_and_the_lead_corrects_them(
     upload(admin, prices(249))
     page = admin.post("/facts/questions", data={"model1": "smollm2", "n": "2"})
     file = runs / "questions" / "questions.jsonl"
-    assert started == [["questions", str(folder_of(project)), "--model", "smollm2", "-n", "2", "--output", str(file)]]
+    assert started == [
+        ["questions", str(get_documents_folder(project)), "--model", "smollm2", "-n", "2", "--output", str(file)]
+    ]
     rows = [
         {"prompt": f"Question {n}?", "reference_answer": f"Answer {n}", "meta": {"source": "prices.csv"}}
         for n in range(3)
@@ -287,6 +291,6 @@ def test_the_words_that_an_answer_took_are_marked_from_the_first_to_the_last(
     answer: str, words: list[str], tmp_path: Path
 ) -> None:
     (tmp_path / "a.txt").write_text("The Pico costs 12.50 euros.\n\nAsk for a paper filter with the Pico.")
-    turns, _ = open_facts(tmp_path).tell_plain([{"role": "user", "content": "How much is the Pico?"}])
-    turns[0][FACTS] = {"sources": ["a.txt"]}
-    assert taken(answer, turns) == words
+    turns, _ = open_retriever(tmp_path).add_context_to_json([{"role": "user", "content": "How much is the Pico?"}])
+    turns[0][RETRIEVAL_KEY] = {"sources": ["a.txt"]}
+    assert find_copied_phrases(answer, turns) == words

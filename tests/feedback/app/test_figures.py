@@ -8,7 +8,7 @@ from sqlalchemy import Engine
 from starlette.testclient import TestClient
 
 from preftune.feedback.new_items import Item, add_items, add_task
-from preftune.feedback.work import judge, next_work
+from preftune.feedback.work import assign_next_item, submit_annotation
 from tests.feedback.app.test_app import client, engine, runs  # noqa: F401 - fixtures
 from tests.feedback.projects import people
 
@@ -25,8 +25,8 @@ def test_who_prefers_short_answers_is_not_said_to_prefer_long_ones(
     ]
     add_items(engine, task, [Item(f"question {n}", both) for n, both in enumerate(answers)])
     first, second = people(engine, 2)
-    while work := next_work(engine, first, b"secret"):
-        judge(
+    while work := assign_next_item(engine, first, b"secret"):
+        submit_annotation(
             engine,
             first,
             work.assignment,
@@ -34,8 +34,8 @@ def test_who_prefers_short_answers_is_not_said_to_prefer_long_ones(
             str(work.assignment),
         )
     add_items(engine, task, [Item("test", [("a", "one"), ("b", "two")], gold={"winner": 0, "both_bad": False})])
-    work = next_work(engine, second, b"secret")
+    work = assign_next_item(engine, second, b"secret")
     assert work is not None and work.prompt == "test"
-    judge(engine, second, work.assignment, {"choice": "a"}, "test")
+    submit_annotation(engine, second, work.assignment, {"choice": "a"}, "test")
     page = client("admin").get("/admin").text
     assert "40 votes by 1 person" in page and "prefer longer answers" not in page

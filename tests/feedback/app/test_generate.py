@@ -13,7 +13,7 @@ from sqlalchemy import Engine, select
 from starlette.testclient import TestClient
 
 from preftune.cli.main import run as main
-from preftune.feedback.database import address_of, open_database
+from preftune.feedback.database import get_project_address, open_database
 from preftune.feedback.jobs import background
 from preftune.feedback.schema import items, responses, tasks
 from tests import tiny
@@ -71,7 +71,7 @@ def test_two_models_answer_in_the_background(
     with engine.connect() as connection:
         assert connection.execute(select(tasks.c.name, tasks.c.overlap)).all() == [("Tea", 2)]
     assert not re.search("model-[ab]", client("annotator").get("/judge").text)
-    folder = next(Path(address_of(engine)).parent.glob("runs/answers-*"))
+    folder = next(Path(get_project_address(engine)).parent.glob("runs/answers-*"))
     assert "sk-secret" not in "".join(file.read_text() for file in folder.rglob("*") if file.is_file())
     assert {headers["authorization"] for _, headers in server.headers} == {
         "Bearer sk-secret-one",
@@ -187,6 +187,6 @@ def test_a_password_of_the_database_goes_into_no_command(monkeypatch: pytest.Mon
     from sqlalchemy import create_engine
 
     monkeypatch.delenv("PGPASSWORD", raising=False)
-    address = address_of(create_engine("postgresql+psycopg://me:secret@host:5433/name"))
+    address = get_project_address(create_engine("postgresql+psycopg://me:secret@host:5433/name"))
     assert address == "postgresql://me@host:5433/name"
     monkeypatch.delenv("PGPASSWORD")

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from preftune.feedback.jobs import background
-from preftune.language import plural, speaking, t
+from preftune.language import plural, t, use_language
 from tests import tiny
 from tests.browser import as_on_a_phone, press, wait
 from tests.feedback.app.test_browser import page_key
@@ -158,7 +158,7 @@ def app(tmp_path: Path) -> Iterator[App]:
 def test_two_weeks_of_a_team(app: App, browser: Any, tmp_path: Path, screen: str, spoken: str) -> None:
     agent = browser.execute_script("return navigator.userAgent")
     browser.execute_cdp_cmd("Emulation.setUserAgentOverride", {"userAgent": agent, "acceptLanguage": spoken})
-    with speaking(spoken), as_on_a_phone(browser) if screen == "phone" else nullcontext():
+    with use_language(spoken), as_on_a_phone(browser) if screen == "phone" else nullcontext():
         Team(Visitor(browser, app), SHOPS[spoken], tmp_path).work()
 
 
@@ -302,7 +302,7 @@ class Team:
         wait(lambda: t("Save and stop") in self.lead.text() or t("Did it get better?") in self.lead.text())
         self.lead.look("training")
         self.lead.app.kill()
-        assert background.job(self.folder / "runs" / title.lower()).state in ("waiting", "running", "finished")
+        assert background.load_job(self.folder / "runs" / title.lower()).state in ("waiting", "running", "finished")
         self.lead.app.start()
         self.browser.get(f"{self.lead.app.address}/runs")
         self.lead.look("models")

@@ -11,11 +11,11 @@ import pytest
 from sqlalchemy import Engine, select, update
 
 from preftune.feedback import people
-from preftune.feedback.app.accounts import COOKIE
+from preftune.feedback.app.accounts import SESSION_COOKIE
 from preftune.feedback.app.app import create_app
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import assignments, judgements
-from preftune.feedback.work import next_work
+from preftune.feedback.work import assign_next_item
 from tests.browser import quick_timers
 from tests.feedback.app.test_browser import Keys, add_task_of, count, judged, page_key, press, press_and_wait, wait
 from tests.servers import serving
@@ -171,8 +171,8 @@ def test_a_draft_outlives_its_tab(site: tuple[str, Engine], browser: Any) -> Non
 def test_who_waits_for_the_last_items_is_given_one_that_becomes_free(site: tuple[str, Engine], browser: Any) -> None:
     address, engine = site
     add_task_of(engine, "pair", 1)
-    people.accept(engine, people.invite(engine, "Lee", "annotator"), "Lee", "long enough for a test")
-    assert next_work(engine, 2, b"any") is not None
+    people.accept_invitation(engine, people.invite_person(engine, "Lee", "annotator"), "Lee", "long enough for a test")
+    assert assign_next_item(engine, 2, b"any") is not None
     with quick_timers(browser):
         browser.get(address)
     assert browser.title.startswith("Others are judging the last questions")
@@ -180,7 +180,7 @@ def test_who_waits_for_the_last_items_is_given_one_that_becomes_free(site: tuple
         connection.execute(update(assignments).values(expires=0.0))
     wait(lambda: browser.find_elements("id", "judgement"))
     press_and_wait(browser, "1")
-    assert "All done" in browser.title and browser.get_cookie(COOKIE)
+    assert "All done" in browser.title and browser.get_cookie(SESSION_COOKIE)
 
 
 @pytest.mark.long

@@ -14,7 +14,7 @@ from starlette.testclient import TestClient
 from preftune.errors import UserError
 from preftune.feedback import links, people
 from preftune.feedback.new_items import Item, add_items
-from preftune.feedback.person_tasks import tasks_by_person
+from preftune.feedback.person_tasks import get_task_restrictions
 from preftune.feedback.schema import links as links_table
 from preftune.feedback.schema import persons
 from tests.feedback.app.test_app import add_pairs, client, engine, fields, runs
@@ -176,7 +176,7 @@ def test_an_id_of_a_platform_opens_no_account_with_more_rights(
     assert client().post(address, data={"outside_id": "w"}).status_code == 400
     people.set_role(engine, worker.id, "annotator", None)
     assert client().post(address, data={"outside_id": "w"}).status_code == 200
-    people.set_disabled(engine, worker.id, True, None)
+    people.set_account_disabled(engine, worker.id, True, None)
     assert client().post(address, data={"outside_id": "w"}).status_code == 400
 
 
@@ -186,7 +186,7 @@ def test_a_link_gives_its_tasks(engine: Engine, client: Callable[..., TestClient
     one, two = add_task(engine, "one", "pair"), add_task(engine, "two", "pair")
     admin = client("admin")
     client().post(make(admin, task=str(two)), data={"name": "w"})
-    assert tasks_by_person(engine) == {of_name(engine, "w").id: {two}} and one != two  # type: ignore[union-attr]
+    assert get_task_restrictions(engine) == {of_name(engine, "w").id: {two}} and one != two  # type: ignore[union-attr]
     assert "Tasks: two" in admin.get("/links").text
 
 
@@ -211,15 +211,15 @@ def test_a_wrong_link_is_explained_and_what_was_typed_stays(
 @pytest.mark.long
 def test_a_project_of_a_crowd_is_watched_quickly(engine: Engine) -> None:
     """A page for a worker must not read what all others did."""
-    token = links.open_link(engine, "crowd", None, places=500, wanted=5)
+    token = links.create_join_link(engine, "crowd", None, places=500, wanted=5)
     for n in range(300):
-        links.come(engine, token, "", f"worker {n}")
+        links.join_by_link(engine, token, "", f"worker {n}")
     with engine.connect() as connection:
         person = connection.scalar(select(persons.c.id).where(persons.c.outside_id == "worker 7"))
     assert person
     began = time.thread_time()  # of the processor: others may use it, too
     for _ in range(20):
-        links.share(engine, person)
+        links.get_worker_progress(engine, person)
     assert (time.thread_time() - began) / 20 < 0.05
     with pytest.raises(UserError, match="no such link"):
-        links.come(engine, "wrong", "x")
+        links.join_by_link(engine, "wrong", "x")

@@ -9,14 +9,16 @@ import pytest
 from hypothesis import given, seed, settings
 from hypothesis import strategies as st
 
-from preftune.feedback.app.markdown import formulas, markdown
+from preftune.feedback.app.markdown import render_formulas, render_markdown
 from preftune.feedback.new_items import NO_ANSWER
-from preftune.language import speaking
+from preftune.language import use_language
 
 
 def visible(text: str) -> str:
     """What a reader sees of the rendered text; of a drawn formula how it was written."""
-    rendered = re.sub(r'<math display="\w+" title="([^"]*)">.*?</math>', r"\1", str(markdown(text)), flags=re.DOTALL)
+    rendered = re.sub(
+        r'<math display="\w+" title="([^"]*)">.*?</math>', r"\1", str(render_markdown(text)), flags=re.DOTALL
+    )
     numbered = re.sub(r'<li value="(\d+)">', r"<li>\1. ", rendered)
     broken = re.sub(r"<br>\n?|</(?:p|li|h\d|tr|pre)>\n?", "\n", numbered)
     return html.unescape(re.sub(r"<[^>]+>", "", broken)).strip()
@@ -39,19 +41,19 @@ FORMULAS = [
 
 def test_a_picture_of_the_project_says_what_it_shows() -> None:
     place = f"pictures/{'0a' * 32}.webp"
-    assert f'<img src="/{place}" alt="a red boat">' in markdown(f"![a red boat]({place})")
-    assert f'<img src="/{place}" alt="Picture">' in markdown(f"![]({place})")
+    assert f'<img src="/{place}" alt="a red boat">' in render_markdown(f"![a red boat]({place})")
+    assert f'<img src="/{place}" alt="Picture">' in render_markdown(f"![]({place})")
 
 
 @pytest.mark.parametrize("text", FORMULAS)
 def test_a_formula_keeps_its_characters(text: str) -> None:
     assert visible(text) == text
     assert visible(f"**So** {text}\n\n- and {text}").startswith(f"So {text}")
-    assert "<em>" not in markdown(text) and "<strong>" not in markdown(text)
+    assert "<em>" not in render_markdown(text) and "<strong>" not in render_markdown(text)
 
 
 def test_formulas_in_tables_lists_and_headings() -> None:
-    page = markdown(
+    page = render_markdown(
         "# The norm \\(\\|x\\|_2\\)\n\n| norm | value |\n| --- | --- |\n| \\(|x_1|\\) | $\\|y_*\\|$ |\n\n1. \\(a_1\\)\n2. **\\(b_1\\)**"
     )
     assert "<td>" in page and "<h1>" in page and re.search(r"<strong>.*\\\(b_1\\\).*</strong>", page)
@@ -82,7 +84,7 @@ def test_nothing_that_the_model_wrote_is_lost(text: str) -> None:
 
 
 def test_what_a_model_thinks_first_is_folded_and_stays_text() -> None:
-    page = markdown("<think>Is it **7** <b>?</think>\n\nIt is *7*.")
+    page = render_markdown("<think>Is it **7** <b>?</think>\n\nIt is *7*.")
     assert (
         page.startswith('<details class="hint"><summary>')
         and "**7** &lt;b&gt;?&lt;/think&gt;</pre></details><p>It is <em>7</em>.</p>" in page
@@ -90,7 +92,7 @@ def test_what_a_model_thinks_first_is_folded_and_stays_text() -> None:
 
 
 def test_an_image_is_a_link_with_its_alternative_text() -> None:
-    page = markdown('![a "red" chart](https://example.com/a&b.png)')
+    page = render_markdown('![a "red" chart](https://example.com/a&b.png)')
     assert '<a class="image" href="https://example.com/a&amp;b.png"' in page and '>a "red" chart</a>' in html.unescape(
         page
     )
@@ -100,14 +102,14 @@ def test_an_image_is_a_link_with_its_alternative_text() -> None:
 @pytest.mark.parametrize("sign", ["'", '"'])
 def test_a_formula_in_the_title_of_a_link_stays_a_title(sign: str) -> None:
     other = {"'": '"', '"': "'"}[sign]
-    page = markdown(f"[a](https://example.com {sign}\\({other} onmouseover={other}alert(1){other} \\){sign})")
+    page = render_markdown(f"[a](https://example.com {sign}\\({other} onmouseover={other}alert(1){other} \\){sign})")
     assert re.sub(r'="[^"]*"', "", page) == "<p><a href title rel>a</a></p>\n"
 
 
 def test_formulas_are_drawn() -> None:
     """As MathML of the same structure as the book's: a fraction of a sum over a root, aligned lines, and cases."""
     pytest.importorskip("latex2mathml")
-    tags = lambda text: re.findall(r"<(m\w+)", str(markdown(text)))
+    tags = lambda text: re.findall(r"<(m\w+)", str(render_markdown(text)))
     assert tags(r"$\frac{a_1}{\sqrt{b}}$") == [
         "math",
         "mrow",
@@ -123,7 +125,7 @@ def test_formulas_are_drawn() -> None:
     ]
     assert tags(r"\[\begin{aligned} a &= b \\[2pt] &= c \end{aligned}\]").count("mtr") == 2
     assert tags(r"\(|x| = \begin{cases} x & x > 0 \\ -x & \text{otherwise} \end{cases}\)").count("mtd") == 4
-    assert [re.findall('display="(.*?)"', markdown(text)) for text in (r"\(x\)", "$x$", r"\[x\]", "$$x$$")] == [
+    assert [re.findall('display="(.*?)"', render_markdown(text)) for text in (r"\(x\)", "$x$", r"\[x\]", "$$x$$")] == [
         ["inline"]
     ] * 2 + [["block"]] * 2
 
@@ -145,23 +147,23 @@ def test_formulas_are_drawn() -> None:
     ],
 )
 def test_prices_and_what_cannot_be_drawn_whole_stay_as_written(text: str) -> None:
-    assert "<math" not in markdown(text) and visible(text) == text.strip("`")
+    assert "<math" not in render_markdown(text) and visible(text) == text.strip("`")
 
 
 def test_a_step_is_as_written_but_for_its_formulas() -> None:
     text = r"- 3 < *4* and \(x_1 < 2\), so \ $5 & $6"
-    rendered = re.sub(r'<math display="\w+" title="([^"]*)">.*?</math>', r"\1", str(formulas(text)))
+    rendered = re.sub(r'<math display="\w+" title="([^"]*)">.*?</math>', r"\1", str(render_formulas(text)))
     assert html.unescape(re.sub("</?span[^>]*>", "", rendered)) == text and "<em>" not in rendered
 
 
 def test_a_sum_keeps_its_signs() -> None:
     """They begin a list, whose marks are then the same signs."""
-    assert re.findall(r'class="(\w+)"', markdown("12\n+ 5\n- 3\n= 14")) == ["plus", "minus"]
+    assert re.findall(r'class="(\w+)"', render_markdown("12\n+ 5\n- 3\n= 14")) == ["plus", "minus"]
 
 
 def test_markdown_is_still_rendered() -> None:
     text = "# Title\n\nSome **bold**, *soft* and `code_1 * 2 \\(x\\)` text,\nin **两个**词.\n\n- one\n- two\n\n"
-    page = re.sub("</?span[^>]*>", "", markdown(f"{text}```python\ncost = $a * $b\n```\n\n> said"))
+    page = re.sub("</?span[^>]*>", "", render_markdown(f"{text}```python\ncost = $a * $b\n```\n\n> said"))
     for part in ("<h1>Title</h1>", "<strong>bold</strong>", "<em>soft</em>", "<code>code_1 * 2 \\(x\\)</code>", "<strong>两个</strong>词",
                  "<blockquote>", "cost = $a * $b", "text,<br>"):  # fmt: skip
         assert part in page, part
@@ -181,7 +183,7 @@ PIECES = [
 @given(st.lists(st.sampled_from(PIECES), max_size=14).map("".join))
 def test_no_letter_is_lost_in_any_text(text: str) -> None:
     letters = lambda some: sorted(re.findall(r"[^\W_]|\\", some))
-    rendered = str(markdown(text))
+    rendered = str(render_markdown(text))
     links = "".join(re.findall(r'href="([^"]*)"', rendered))
     missing = letters(text)
     for one in letters(visible(text)):
@@ -192,5 +194,5 @@ def test_no_letter_is_lost_in_any_text(text: str) -> None:
 
 def test_an_empty_answer_is_named_in_the_reader_s_language() -> None:
     """It is stored in English, and people judge it in theirs."""
-    with speaking("zh"):
-        assert markdown(NO_ANSWER) == markdown("（没有回答）")
+    with use_language("zh"):
+        assert render_markdown(NO_ANSWER) == render_markdown("（没有回答）")

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from preftune.evaluation.verdict import Verdict
-from preftune.feedback.app.compare import task_name
-from preftune.feedback.app.project import ProjectState, _done, next_steps
-from preftune.feedback.jobs.listing import Entry
+from preftune.feedback.app.compare import comparison_task_name
+from preftune.feedback.app.project import ProjectState, _completed_steps, next_steps
+from preftune.feedback.jobs.listing import RunEntry
 from preftune.feedback.progress import TaskProgress
 from preftune.statistics import Estimate
 
 PAGES = frozenset(("/train", "/compare", "/begin"))
-MODEL = Entry("m", Path("m"), None, None)
+MODEL = RunEntry("m", Path("m"), None, None)
 
 
 def task(done: int, name: str = "questions", items: int = 60) -> TaskProgress:
@@ -34,13 +34,13 @@ def compared(state: Any = "", needed: int | None = None, new: int = 0, warning: 
 
 JUDGED = ProjectState([task(60)], 2, pages=PAGES)
 LEARNED = replace(JUDGED, model=MODEL)
-VOTED = replace(LEARNED, tasks=[task(60), task(11, task_name("m"), 11)])
+VOTED = replace(LEARNED, tasks=[task(60), task(11, comparison_task_name("m"), 11)])
 STILL_IMPROVING = {"data_gain_low": 0.01, "data_gain_high": 0.05}
 
 
 def test_a_step_has_its_tick_when_it_is_behind_the_project() -> None:
     ticks = [
-        _done(state, joined=2)
+        _completed_steps(state, joined=2)
         for state in (ProjectState([]), ProjectState([task(30)]), JUDGED, replace(VOTED, compared=compared("better")))
     ]
     assert ticks == [
@@ -67,7 +67,7 @@ def test_a_step_has_its_tick_when_it_is_behind_the_project() -> None:
         (replace(JUDGED, broken=MODEL), "broken", ("train", "results")),
         (LEARNED, "compare", ("results",)),
         (replace(LEARNED, compared=compared(new=11)), "decide", ("results",)),
-        (replace(VOTED, tasks=[task(60), task(4, task_name("m"), 11)], compared=compared()), "vote", ()),
+        (replace(VOTED, tasks=[task(60), task(4, comparison_task_name("m"), 11)], compared=compared()), "vote", ()),
         (replace(VOTED, compared=compared("better")), "use", ("results",)),
         (replace(VOTED, compared=compared("worse"), held_out=STILL_IMPROVING), "lost", ("results",)),
         (replace(VOTED, compared=compared("open", 30)), "ask", ("results",)),

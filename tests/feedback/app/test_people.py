@@ -12,11 +12,11 @@ from starlette.testclient import TestClient
 
 from preftune.errors import UserError
 from preftune.feedback import people, person_tasks
-from preftune.feedback.app.accounts import COOKIE
+from preftune.feedback.app.accounts import SESSION_COOKIE
 from preftune.feedback.app.app import create_app
 from preftune.feedback.database import open_database
-from preftune.feedback.imports import add_judged
-from preftune.feedback.judgements import Judgement
+from preftune.feedback.imports import import_annotations
+from preftune.feedback.judgements import Annotation
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import persons
 from tests.feedback.app.test_app import PASSWORD, add_pairs, client, engine, fields, runs
@@ -60,27 +60,31 @@ def test_a_button_makes_a_new_link_for_somebody_with_an_account(
 
 def test_the_only_administrator_keeps_the_rights(engine: Engine, client: Callable[..., TestClient]) -> None:
     client("admin")
-    people.invite(engine, "second", "admin")  # who has not joined yet
+    people.invite_person(engine, "second", "admin")  # who has not joined yet
     one = of_name(engine, "admin")
     assert one is not None
     with pytest.raises(UserError, match="the only administrator"):
-        people.set_disabled(engine, one.id, True, None)
+        people.set_account_disabled(engine, one.id, True, None)
     client("admin", "third")
-    people.set_disabled(engine, one.id, True, None)
-    assert people.first_admin(engine)
+    people.set_account_disabled(engine, one.id, True, None)
+    assert people.find_first_admin(engine)
     with pytest.raises(UserError, match="the only administrator"):
-        people.set_disabled(engine, of_name(engine, "third").id, True, None)  # type: ignore[union-attr]
+        people.set_account_disabled(engine, of_name(engine, "third").id, True, None)  # type: ignore[union-attr]
 
 
 def test_the_first_administrator_takes_nobody_s_account(engine: Engine) -> None:
     """Tables of judgements from elsewhere do have an annotator called admin."""
     item = Item("question", [("one", None), ("two", None)])
-    add_judged(engine, "table", [Judgement("pair", item, "admin", {"winner": 0, "both_bad": False, "strength": None})])
-    people.invite_first(engine)
-    token = people.invite_first(engine)  # the app is started again, and the first link was not used
-    assert getattr(people.invitation(engine, token), "name", "") == "admin 2" and not people.first_admin(engine)
-    people.accept(engine, token, "Ada", PASSWORD)
-    assert people.first_admin(engine) and of_name(engine, "Ada").role == "admin"  # type: ignore[union-attr]
+    import_annotations(
+        engine, "table", [Annotation("pair", item, "admin", {"winner": 0, "both_bad": False, "strength": None})]
+    )
+    people.invite_first_admin(engine)
+    token = people.invite_first_admin(engine)  # the app is started again, and the first link was not used
+    assert getattr(people.find_invitation(engine, token), "name", "") == "admin 2" and not people.find_first_admin(
+        engine
+    )
+    people.accept_invitation(engine, token, "Ada", PASSWORD)
+    assert people.find_first_admin(engine) and of_name(engine, "Ada").role == "admin"  # type: ignore[union-attr]
     assert of_name(engine, "admin").role == "annotator"  # type: ignore[union-attr]
 
 
@@ -94,7 +98,7 @@ def test_a_list_of_names_gives_each_a_link_of_their_own(engine: Engine, client: 
     ), "shown once"
     for name, link in zip(("Ann", "Bo", "Chen Li", "Dee"), links, strict=True):
         assert f'value="{name}"' in client().get(link).text
-        assert person_tasks.tasks_by_person(engine)[of_name(engine, name).id] == {task}  # type: ignore[union-attr]
+        assert person_tasks.get_task_restrictions(engine)[of_name(engine, name).id] == {task}  # type: ignore[union-attr]
 
 
 def test_where_one_name_is_taken_nobody_is_invited_and_the_list_stays(
@@ -107,14 +111,14 @@ def test_where_one_name_is_taken_nobody_is_invited_and_the_list_stays(
 
 
 def test_an_invitation_ends_and_a_new_link_works(engine: Engine, client: Callable[..., TestClient]) -> None:
-    token = people.invite(engine, "Kim", "annotator")
+    token = people.invite_person(engine, "Kim", "annotator")
     with engine.begin() as connection:
         until = connection.scalar(select(persons.c.invited_until))
         assert until == pytest.approx(people.time.time() + 14 * 86400, abs=60)
         connection.execute(update(persons).values(invited_until=1.0))
     for answer in (client().get(f"/join/{token}"), client().post(f"/join/{token}", data={"password": PASSWORD})):
         assert answer.status_code == 400 and "this link has expired. Ask whoever sent it to you" in answer.text
-    new = people.invite_again(engine, of_name(engine, "Kim").id).token  # type: ignore[union-attr]
+    new = people.renew_invitation(engine, of_name(engine, "Kim").id).token  # type: ignore[union-attr]
     assert client().post(f"/join/{new}", data={"password": PASSWORD}).status_code == 200
 
 
@@ -133,18 +137,18 @@ def test_roles_change_at_once_but_the_last_administrator_stays(
 
 
 def test_the_tasks_of_a_person_are_chosen_and_none_is_all(engine: Engine, client: Callable[..., TestClient]) -> None:
-    admin, kim = client("admin"), people.invite(engine, "Kim", "annotator") and of_name(engine, "Kim")
+    admin, kim = client("admin"), people.invite_person(engine, "Kim", "annotator") and of_name(engine, "Kim")
     one, two = add_task(engine, "easy ones", "pair"), add_task(engine, "hard ones", "pair")
     assert kim
     page = admin.post(f"/admin/people/{kim.id}", data={"role": "annotator", "task": [two]}).text
-    assert re.findall(r'value="(\d+)" checked', page) == [str(two)] and person_tasks.tasks_by_person(engine) == {
+    assert re.findall(r'value="(\d+)" checked', page) == [str(two)] and person_tasks.get_task_restrictions(engine) == {
         kim.id: {two}
     }
     assert "(hard ones)" in admin.get("/admin/people").text
     assert admin.post(f"/admin/people/{kim.id}", data={"role": "annotator", "task": [one, 99]}).status_code == 400
-    assert person_tasks.tasks_by_person(engine) == {kim.id: {two}}
+    assert person_tasks.get_task_restrictions(engine) == {kim.id: {two}}
     admin.post(f"/admin/people/{kim.id}", data={"role": "annotator"})
-    assert person_tasks.tasks_by_person(engine) == {}
+    assert person_tasks.get_task_restrictions(engine) == {}
 
 
 def test_a_password_is_changed_by_who_knows_it_and_ends_the_other_sessions(
@@ -166,10 +170,10 @@ def test_a_password_is_changed_by_who_knows_it_and_ends_the_other_sessions(
 def test_who_joins_reads_the_language_of_the_browser(engine: Engine, client: Callable[..., TestClient]) -> None:
     browser = client()
     browser.headers["Accept-Language"] = "fr, zh-CN;q=0.9, en;q=0.8"
-    token = people.invite(engine, "Kim", "annotator")
+    token = people.invite_person(engine, "Kim", "annotator")
     assert "欢迎" in browser.get(f"/join/{token}").text
     assert 'lang="zh"' in browser.post(f"/join/{token}", data={"password": PASSWORD}).text
-    assert "你已退出" in browser.post("/sign-out").text and COOKIE not in browser.cookies
+    assert "你已退出" in browser.post("/sign-out").text and SESSION_COOKIE not in browser.cookies
 
 
 def test_the_log_says_who_did_what_to_whom(engine: Engine, client: Callable[..., TestClient]) -> None:
@@ -203,14 +207,14 @@ def test_somebody_who_failed_the_test_items_can_be_let_go_on(engine: Engine, cli
 
 def test_a_phone_may_write_the_name_with_a_capital_letter(engine: Engine) -> None:
     for name in ("kim", "Lee", "lee"):
-        people.accept(engine, people.invite(engine, name, "annotator"), name, f"password of {name}")
+        people.accept_invitation(engine, people.invite_person(engine, name, "annotator"), name, f"password of {name}")
     assert people.sign_in(engine, "Kim ", "password of kim") and people.sign_in(engine, "lee", "password of lee")
     assert people.sign_in(engine, "LEE", "password of lee") is None, "it may be either"
 
 
 def test_who_opens_their_old_invitation_again_goes_on(engine: Engine, client: Callable[..., TestClient]) -> None:
     """The link stays in their messages, and is the way back that they know."""
-    token = people.invite(engine, "Ann", "annotator")
+    token = people.invite_person(engine, "Ann", "annotator")
     browser = client()
     assert "will be signed out" in client("admin").get(f"/join/{token}").text, (
         "who tries the link first would use it up"
@@ -227,7 +231,9 @@ def test_signing_in_to_a_second_project_signs_nobody_out_of_the_first(tmp_path: 
     first, second = (TestClient(create_app(one), headers={"Origin": "http://testserver"}) for one in projects)
     second.cookies = first.cookies
     for browser, project in zip((first, second), projects, strict=True):
-        browser.post(f"/join/{people.invite(project, 'Ada', 'admin')}", data={"name": "Ada", "password": PASSWORD})
+        browser.post(
+            f"/join/{people.invite_person(project, 'Ada', 'admin')}", data={"name": "Ada", "password": PASSWORD}
+        )
     assert first.get("/project").url.path == second.get("/project").url.path == "/begin"
     second.post("/sign-out")
     assert first.get("/project").url.path == "/begin" and second.get("/project").url.path == "/sign-in"

@@ -52,7 +52,9 @@ def test_a_crowd_worker_joins_judges_and_returns_by_keyboard(site: tuple[str, En
         add_task(engine, "pairs", "pair"),
         [Item(f"question {n}", [("one", None), ("two", None)]) for n in range(3)],
     )
-    token = links.open_link(engine, "crowd", None, places=1, wanted=2, code="https://platform.example/done?cc=C0DE")
+    token = links.create_join_link(
+        engine, "crowd", None, places=1, wanted=2, code="https://platform.example/done?cc=C0DE"
+    )
     browser.delete_all_cookies()
     browser.get(f"{address}/join/{token}?PROLIFIC_PID=5f00aa")
     press(browser, Keys.TAB)
@@ -69,7 +71,7 @@ def test_who_chooses_a_password_can_look_at_it(site: tuple[str, Engine], browser
     """It is typed once, on a phone. What browsers remember of a form is never the password."""
     address, engine = site
     browser.delete_all_cookies()
-    browser.get(f"{address}/join/{people.invite(engine, 'Lee', 'annotator')}")
+    browser.get(f"{address}/join/{people.invite_person(engine, 'Lee', 'annotator')}")
     field = browser.find_element("name", "password")
     field.send_keys("long enough for a test")
     kinds = []

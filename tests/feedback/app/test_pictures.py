@@ -15,7 +15,7 @@ from sqlalchemy import Engine
 from starlette.testclient import TestClient
 
 from preftune.feedback.app.app import create_app
-from preftune.feedback.app.markdown import markdown
+from preftune.feedback.app.markdown import render_markdown
 from tests.feedback.app.forms import form_of
 from tests.feedback.app.test_app import client, engine, fields, runs
 from tests.feedback.app.test_runs import make_run
@@ -74,7 +74,7 @@ def test_a_zip_of_pictures_is_judged_and_trains_an_image_model(
     ["pictures/../secret.webp", f"x/pictures/{'0' * 64}.webp", "![a](pictures/x.webp)", "![a](https://x.org/a.png)"],
 )
 def test_only_pictures_of_the_project_are_loaded(text: str) -> None:
-    assert "<img" not in markdown(text) and "<img" in markdown(f"pictures/{'0' * 64}.webp")
+    assert "<img" not in render_markdown(text) and "<img" in render_markdown(f"pictures/{'0' * 64}.webp")
 
 
 def test_people_say_whether_an_image_model_got_better(client: Callable[..., TestClient], runs: Path) -> None:

@@ -8,9 +8,9 @@ from typing import Any
 from sqlalchemy import Engine
 
 from preftune.feedback import pictures
-from preftune.feedback.database import snapshot
-from preftune.feedback.export import records_of
-from preftune.feedback.judgements import counted
+from preftune.feedback.database import snapshot_database
+from preftune.feedback.export import build_training_records
+from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import Item, add_items, add_task
 from tests.browser import Keys, as_on_a_phone, press, wait, webdriver
 from tests.feedback.app.test_browser import make_admin, press_and_wait
@@ -40,15 +40,15 @@ def test_pictures_are_uploaded_enlarged_and_judged_on_a_phone(
         assert zoomed.get_property("src") == second.get_property("src")
         press(browser, "2")  # judged where both were compared
         wait(lambda: "Saved" in browser.find_element("css selector", ".saved").text)
-    (vote,) = counted(engine)[0]
+    (vote,) = load_valid_annotations(engine)[0]
     assert vote.shown[1] == vote.value["winner"]
 
 
 def test_frames_are_drawn_with_a_finger_and_with_keys(site: tuple[str, Engine], browser: Any, tmp_path: Path) -> None:
     address, engine = site
     name = f"{'a' * 64}.webp"
-    (tmp_path / name).write_bytes(pictures.as_webp(png("red", (600, 300))))
-    pictures.store(engine, tmp_path)
+    (tmp_path / name).write_bytes(pictures.convert_to_webp(png("red", (600, 300))))
+    pictures.store_images(engine, tmp_path)
     add_items(
         engine,
         add_task(engine, "faults", "spans"),
@@ -63,11 +63,14 @@ def test_frames_are_drawn_with_a_finger_and_with_keys(site: tuple[str, Engine], 
     wait(lambda: len(browser.find_elements("css selector", ".framed [class^=mark]")) == 2)
     press_and_wait(browser, Keys.ENTER)
     press_and_wait(browser, Keys.ENTER)
-    votes = {vote.item_id: vote for vote in counted(engine)[0]}
+    votes = {vote.item_id: vote for vote in load_valid_annotations(engine)[0]}
     first, second = (votes[number].value["spans"] for number in sorted(votes))
     assert [{**one, "top": round(one["top"], 2), "left": round(one["left"], 2)} for one in first] == [
         {"left": 0.25, "top": 0.25, "width": 0.25, "height": 0.5, "category": "wrong"},
         {"left": 0.4, "top": 0.4, "width": 0.2, "height": 0.22, "category": "irrelevant"},
     ]
     assert second == []
-    assert [len(one.responses[0].meta["frames"]) for one in records_of(snapshot(engine), None, "soft")[0]] == [2, 0]
+    assert [
+        len(one.responses[0].meta["frames"])
+        for one in build_training_records(snapshot_database(engine), None, "soft")[0]
+    ] == [2, 0]

@@ -27,7 +27,7 @@ def test_the_next_step_follows_the_project(engine: Engine, client: Callable[...,
     assert "nothing to judge yet" in admin.get("/project").text
     add_pairs(engine, 1)
     assert button(admin.get("/project").text) == "/admin/people"
-    people.invite(engine, "Lee", "annotator")
+    people.invite_person(engine, "Lee", "annotator")
     page = admin.get("/project").text
     assert button(page) == "/judge" and ", 1 invited" in page
     for browser in (client("annotator", "Kim"), client("annotator", "Bo")):

@@ -18,10 +18,10 @@ from starlette.testclient import TestClient
 from preftune.feedback import people
 from preftune.feedback.app import network
 from preftune.feedback.app.app import create_apps
-from preftune.feedback.app.below import answer_below
+from preftune.feedback.app.below import serve_under_prefix
 from preftune.feedback.app.projects import Projects
 from preftune.feedback.database import open_database
-from preftune.feedback.progress import task_progress
+from preftune.feedback.progress import get_task_progress
 from tests.feedback.app.test_app import PASSWORD, add_pairs, fields
 from tests.feedback.app.test_network import elsewhere
 from tests.feedback.app.test_runs import make_run
@@ -42,7 +42,7 @@ def browser_of(site: Projects) -> TestClient:
 def lead(site: Projects, engine: Engine) -> TestClient:
     """The browser of Ada, who leads the project."""
     browser = browser_of(site)
-    browser.post(f"/join/{people.invite_first(engine)}", data={"name": "Ada", "password": PASSWORD})
+    browser.post(f"/join/{people.invite_first_admin(engine)}", data={"name": "Ada", "password": PASSWORD})
     return browser
 
 
@@ -98,7 +98,8 @@ def test_annotators_see_only_the_project_to_which_they_were_invited(site: Projec
     add_pairs(tea, 2)
     kim = browser_of(site)
     page = kim.post(
-        f"/projects/tee/join/{people.invite(tea, 'Kim', 'annotator')}", data={"name": "Kim", "password": PASSWORD}
+        f"/projects/tee/join/{people.invite_person(tea, 'Kim', 'annotator')}",
+        data={"name": "Kim", "password": PASSWORD},
     )
     form, hidden = question(page.text)
     assert "1 judged" in kim.post(form, data={**hidden, "choice": "a"}).text
@@ -112,7 +113,7 @@ def test_annotators_see_only_the_project_to_which_they_were_invited(site: Projec
 def test_a_project_of_the_terminal_asks_for_its_own_password(site: Projects, home: Engine, tmp_path: Path) -> None:
     """On one's own computer all projects beside the first one are in the list; a server shows those that were made in it."""
     old = open_database(str(tmp_path / "old"))
-    people.accept(old, people.invite_first(old), "admin", "another password")
+    people.accept_invitation(old, people.invite_first_admin(old), "admin", "another password")
     open_database(str(tmp_path / "new"))  # nobody administers it yet
     ada = lead(site, home)
     page = ada.get("/projects").text
@@ -137,9 +138,9 @@ def test_a_project_of_the_terminal_asks_for_its_own_password(site: Projects, hom
 def test_people_in_the_network_reach_the_projects_that_let_them_in(
     site: Projects, home: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(network, "own_addresses", lambda: ["127.0.0.2"])
+    monkeypatch.setattr(network, "list_private_addresses", lambda: ["127.0.0.2"])
     ada = TestClient(site, base_url="http://127.0.0.1", headers={"Origin": "http://127.0.0.1"})
-    ada.post(f"/join/{people.invite_first(home)}", data={"name": "Ada", "password": PASSWORD})
+    ada.post(f"/join/{people.invite_first_admin(home)}", data={"name": "Ada", "password": PASSWORD})
     ada.post("/projects", data={"title": "Tee"})
     add_pairs(site.app("tee").state.engine, 1)
     try:
@@ -171,7 +172,7 @@ def test_only_addresses_get_the_beginning_not_what_people_wrote() -> None:
     headers = [(b"referer", b"http://here/projects/t%C3%A9/judge?n=1")]
     for path in ("/projects/té/page", "/projects/té"):
         scope = {"type": "http", "method": "GET", "path": path, "headers": headers}
-        asyncio.run(answer_below("/projects/té", app, scope, None, send))  # type: ignore[arg-type]
+        asyncio.run(serve_under_prefix("/projects/té", app, scope, None, send))  # type: ignore[arg-type]
     assert seen["path"] == "/" and seen["headers"] == [(b"referer", b"http://here/judge?n=1")]
     page = sent[1]["body"].decode()
     assert page == text.replace(' href="/x"', ' href="/projects/t%C3%A9/x"').replace(
@@ -190,7 +191,7 @@ def test_a_second_project_is_judged_in_the_browser(site: Projects, home: Engine,
     tea = site.app("tee").state.engine
     add_pairs(tea, 3)
     with serving(site) as address:
-        browser.get(f"{address}/projects/tee/join/{people.invite(tea, 'Kim', 'annotator')}")
+        browser.get(f"{address}/projects/tee/join/{people.invite_person(tea, 'Kim', 'annotator')}")
         browser.find_element("name", "password").send_keys(PASSWORD)
         browser.find_element("css selector", "main button.main").click()
         for _ in range(3):
@@ -209,7 +210,7 @@ def test_a_project_is_deleted_by_who_types_its_name_and_can_be_put_back(
     add_pairs(coffee.engine, 2)
     kim = browser_of(site)
     kim.post(
-        f"/projects/kaffee-co/join/{people.invite(coffee.engine, 'Kim', 'annotator')}",
+        f"/projects/kaffee-co/join/{people.invite_person(coffee.engine, 'Kim', 'annotator')}",
         data={"name": "Kim", "password": PASSWORD},
     )
     typed, address = {"title": "Kaffee & Co"}, "/projects/kaffee-co/project/delete"
@@ -240,7 +241,7 @@ def test_an_empty_project_takes_the_place_of_the_one_that_the_app_needs(home: En
     assert list(shown(ada.post("/project/delete", data={"title": "feedback"}).text)) == ["feedback", "Tee"]
     assert ada.get("/project").url.path == "/begin", "she leads the new one, which is empty"
     (aside,) = (tmp_path / "deleted-projects").glob("*/feedback")
-    assert task_progress(open_database(str(aside)))[0].items == 1
+    assert get_task_progress(open_database(str(aside)))[0].items == 1
 
 
 def test_a_job_ends_before_its_project_is_deleted(site: Projects, home: Engine, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from starlette.testclient import TestClient
 
 from preftune.data import formats
 from preftune.feedback import database, people
-from preftune.feedback.demo import fill
+from preftune.feedback.demo import fill_demo_project
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import persons
 from tests.feedback.app.test_app import add_pairs, client, engine, fields, runs  # noqa: F401 - fixtures
@@ -85,7 +85,7 @@ def test_pages_fit_a_phone(site: tuple[str, Engine], browser: Any) -> None:
     from tests.browser import as_on_a_phone
 
     address, project = site
-    fill(project, list(formats.read("sample:hh_pairs", limit=12).examples))
+    fill_demo_project(project, list(formats.read("sample:hh_pairs", limit=12).examples))
     with project.begin() as connection:
         connection.execute(update(persons).values(role="admin"))
     with as_on_a_phone(browser):
@@ -164,7 +164,7 @@ def test_models_have_the_names_that_people_gave_them(
     judge_all(client("annotator", "Kim"))
     admin = client("admin")
     with engine.begin() as connection:
-        database.log(connection, None, "started a training", {"run": "model-1", "task": task})
+        database.log_event(connection, None, "started a training", {"run": "model-1", "task": task})
     found = admin.get("/admin").text
     assert re.search(r"DPO 3, \d+ [A-Z][a-z]+<", found) and "Kind &amp; short" in found
     shown = [

@@ -124,12 +124,12 @@ def test_a_job_that_failed_says_why_and_can_be_continued(
 ) -> None:
     config = tmp_path / "sft.yaml"
     background.start(runs / "job", "My <job>", [("config", "sft", str(config))], {"page": "/compare?run=x"})
-    wait(lambda: not background.job(runs / "job").active)
+    wait(lambda: not background.load_job(runs / "job").active)
     admin, page = client("admin"), {"run": "job"}
     failed = admin.get("/runs/view", params=page).text
     assert "there is no such file" in failed and "Continue" in failed and "My &lt;job&gt;" in failed
     assert 'href="/compare?run=x"' in admin.get("/runs").text, "a job that has a page of its own leads there"
     config.write_text("model: m\ndata: d\noutput: o\n")
     assert admin.post("/runs/continue", data=page).status_code == 200
-    wait(lambda: background.job(runs / "job").state == "finished")
+    wait(lambda: background.load_job(runs / "job").state == "finished")
     assert "prompts_per_step: 16" in admin.get("/runs/view", params=page).text

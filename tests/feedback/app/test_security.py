@@ -12,9 +12,9 @@ from sqlalchemy import Engine, func, select
 from starlette.testclient import TestClient
 
 from preftune.feedback import people
-from preftune.feedback.app.accounts import COOKIE
+from preftune.feedback.app.accounts import SESSION_COOKIE
 from preftune.feedback.app.app import create_app
-from preftune.feedback.app.security import API
+from preftune.feedback.app.security import API_PREFIX
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import assignments, judgements
 from tests.feedback.app.test_app import PASSWORD, SECRET_MODELS, add_pairs, client, engine, fields, runs
@@ -47,7 +47,7 @@ def test_every_endpoint_asks_who_is_there(client: Callable[..., TestClient]) -> 
     paths = endpoints(stranger.app)
     assert len(paths) > 15
     for method, path in paths:
-        if path.startswith(API):
+        if path.startswith(API_PREFIX):
             assert stranger.request(method, re.sub(r"{\w+}", "1", path)).status_code == 401, (method, path)
             continue
         answer = stranger.request(method, re.sub(r"{\w+}", "1", path), follow_redirects=False)
@@ -65,7 +65,11 @@ def test_annotators_and_viewers_reach_nothing_of_the_administrators(client: Call
         address = re.sub(r"{\w+}", "1", path)
         if path.startswith("/admin"):
             assert annotator.request(method, address).status_code == 403, (method, path)
-        if method == "POST" and not path.startswith(API) and path not in OPEN | {"/language", "/account/password"}:
+        if (
+            method == "POST"
+            and not path.startswith(API_PREFIX)
+            and path not in OPEN | {"/language", "/account/password"}
+        ):
             assert viewer.request(method, address).status_code == 403, (method, path)
 
 
@@ -74,11 +78,11 @@ def test_a_session_is_new_after_signing_in_and_its_cookie_is_for_this_site_alone
 ) -> None:
     client("annotator", "Kim")
     browser = client()
-    browser.cookies.set(COOKIE, "chosen-by-somebody-else")
+    browser.cookies.set(SESSION_COOKIE, "chosen-by-somebody-else")
     answer = browser.post("/sign-in", data={"name": "Kim", "password": PASSWORD}, follow_redirects=False)
     cookie = answer.headers["set-cookie"]
     assert "chosen-by" not in cookie and "HttpOnly" in cookie and "SameSite=lax" in cookie and "Secure" not in cookie
-    assert people.signed_in(engine, "chosen-by-somebody-else") is None
+    assert people.authenticate_session(engine, "chosen-by-somebody-else") is None
     safe = TestClient(
         create_app(engine, secure=True), base_url="https://testserver", headers={"Origin": "https://testserver"}
     )
@@ -88,13 +92,15 @@ def test_a_session_is_new_after_signing_in_and_its_cookie_is_for_this_site_alone
 
 def test_sessions_end_without_use_and_in_any_case(engine: Engine) -> None:
     begun = people.time.time()
-    accept = lambda name: people.accept(engine, people.invite(engine, name, "annotator"), name, PASSWORD)
+    accept = lambda name: people.accept_invitation(
+        engine, people.invite_person(engine, name, "annotator"), name, PASSWORD
+    )
     idle, busy = accept("idle"), accept("busy")
-    assert people.signed_in(engine, idle, begun + people.IDLE - 60) is not None
-    assert people.signed_in(engine, idle, begun + 2 * people.IDLE) is None
+    assert people.authenticate_session(engine, idle, begun + people.SESSION_IDLE_SECONDS - 60) is not None
+    assert people.authenticate_session(engine, idle, begun + 2 * people.SESSION_IDLE_SECONDS) is None
     for day in range(30):
-        assert people.signed_in(engine, busy, begun + 86400 * day) is not None
-    assert people.signed_in(engine, busy, begun + people.LONGEST + 60) is None
+        assert people.authenticate_session(engine, busy, begun + 86400 * day) is not None
+    assert people.authenticate_session(engine, busy, begun + people.SESSION_MAX_SECONDS + 60) is None
 
 
 def test_a_whole_office_can_sign_in_from_one_address(client: Callable[..., TestClient]) -> None:
@@ -160,13 +166,13 @@ def test_no_kind_of_task_names_a_model_before_the_vote(
 
 def test_each_side_is_chosen_as_often_over_2000_assignments(engine: Engine) -> None:
     from preftune.feedback.new_items import insert_items
-    from preftune.feedback.work import exclusive, screen_order
+    from preftune.feedback.work import choose_display_order, locked_transaction
 
     task, left = add_task(engine, "pairs", "pair", overlap=2), 0
-    with exclusive(engine) as connection:
+    with locked_transaction(engine) as connection:
         insert_items(connection, task, [Item(f"question {n}", [("one", None), ("two", None)]) for n in range(2000)])
         for item in range(1, 2001):
-            left += screen_order(connection, item, 1, b"any secret")[0] == 0
+            left += choose_display_order(connection, item, 1, b"any secret")[0] == 0
     assert 940 <= left <= 1060
 
 

@@ -10,7 +10,7 @@ import httpx
 import pytest
 from starlette.testclient import TestClient
 
-from preftune.data.facts import Facts
+from preftune.data.facts import Retriever
 from preftune.feedback.app.serve import create_api
 from preftune.feedback.app.speakers import CountedReply, LocalModel
 from tests import tiny
@@ -108,7 +108,7 @@ class Scripted:
 def test_with_facts_it_says_what_they_say_and_names_the_document(tmp_path: Path) -> None:
     (tmp_path / "shop.md").write_text("You can return boots within 30 days.")
     served = {"tiny": Scripted("Yes, within 30 days."), "other": Scripted("Yes, for", "Yes, for ever.")}
-    api = TestClient(create_api(served, facts=Facts(tmp_path)), base_url="http://127.0.0.1")  # type: ignore[arg-type]
+    api = TestClient(create_api(served, facts=Retriever(tmp_path)), base_url="http://127.0.0.1")  # type: ignore[arg-type]
     asked = {"messages": [{"role": "user", "content": "Can I return boots?"}]}
     told = [ask(api, **asked, model=name) for name in served]
     assert [one["choices"][0]["message"]["content"] for one in told] == [

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from preftune.errors import UserError
-from preftune.feedback.app.speakers import LocalModel, Waiting, reply
+from preftune.feedback.app.speakers import LocalModel, Waiting, get_final_reply
 from preftune.judges.completion import CUT
 from tests import tiny
 
@@ -31,23 +31,26 @@ def other(tmp_path_factory: pytest.TempPathFactory) -> LocalModel:
 def test_two_models_answer_in_one_process(
     model: LocalModel, other: LocalModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("preftune.feedback.app.speakers.LONGEST", 12)
-    first, process = reply(model, HELLO, 0.0), LocalModel.start()
+    monkeypatch.setattr("preftune.feedback.app.speakers.MAX_NEW_TOKENS", 12)
+    first, process = get_final_reply(model, HELLO, 0.0), LocalModel.start()
     other.wake()  # loads it, and disturbs nobody
     waits = [one.doing for one in other.replies(HELLO, 0.0) if isinstance(one, Waiting)]
     assert waits[-2:] == ["start", "read"], "it was loaded before it was asked"
-    assert reply(other, HELLO, 0.0) != first == reply(model, HELLO, 0.0) and LocalModel.start() is process
+    assert (
+        get_final_reply(other, HELLO, 0.0) != first == get_final_reply(model, HELLO, 0.0)
+        and LocalModel.start() is process
+    )
 
 
 def test_an_answer_can_be_read_while_it_is_written(model: LocalModel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("preftune.feedback.app.speakers.LONGEST", 40)
+    monkeypatch.setattr("preftune.feedback.app.speakers.MAX_NEW_TOKENS", 40)
     so_far = [one.text for one in model.replies(HELLO, 0.0) if not isinstance(one, Waiting)]
     assert len(so_far) > 3 and so_far == sorted(so_far, key=len)
     assert [one.why for one in model.replies(HELLO, 0.0)][-1] == CUT, "an answer that reached the limit says so"
 
 
 def test_who_leaves_during_an_answer_blocks_nobody(model: LocalModel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("preftune.feedback.app.speakers.LONGEST", 12)
+    monkeypatch.setattr("preftune.feedback.app.speakers.MAX_NEW_TOKENS", 12)
     whole = [one.text for one in model.replies(HELLO, 0.0)][-1]
     next(iter(model.replies(HELLO, 0.0)))
     assert [one.text for one in model.replies(HELLO, 0.0)][-1] == whole
@@ -58,7 +61,7 @@ def test_a_killed_process_is_an_error_once_and_then_there_is_a_new_one(
     model: LocalModel, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "preftune.feedback.app.speakers.LONGEST", 10_000
+        "preftune.feedback.app.speakers.MAX_NEW_TOKENS", 10_000
     )  # it has more to say, however late it is killed
     replies = model.replies(HELLO, 0.0)
     while isinstance(next(replies), Waiting):
@@ -66,13 +69,13 @@ def test_a_killed_process_is_an_error_once_and_then_there_is_a_new_one(
     os.kill(model.start().pid, signal.SIGKILL)
     with pytest.raises(UserError, match="memory ran out"):
         list(replies)
-    monkeypatch.setattr("preftune.feedback.app.speakers.LONGEST", 4)
+    monkeypatch.setattr("preftune.feedback.app.speakers.MAX_NEW_TOKENS", 4)
     assert list(model.replies(HELLO, 0.0))
 
 
 @pytest.mark.long
 def test_a_process_that_nobody_asked_for_long_ends_in_peace(model: LocalModel, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("preftune.feedback.app.speakers.LONGEST", 4)
+    monkeypatch.setattr("preftune.feedback.app.speakers.MAX_NEW_TOKENS", 4)
     before = list(model.replies(HELLO, 0.0))[-1]
     first = model.start()
     assert first.stdin is not None
@@ -84,5 +87,5 @@ def test_a_process_that_nobody_asked_for_long_ends_in_peace(model: LocalModel, m
 def test_a_model_that_is_not_there_is_said_in_one_line(tmp_path: Path) -> None:
     process = LocalModel.start()
     with pytest.raises(UserError, match="no such model"):
-        reply(LocalModel(str(tmp_path / "gone")), HELLO)
+        get_final_reply(LocalModel(str(tmp_path / "gone")), HELLO)
     assert process.poll() is None, "the others stay loaded"

@@ -76,12 +76,12 @@ def test_what_never_met_is_ranked_apart_and_bad_answers_are_shown(client: Client
 
 
 def test_a_link_ends(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    token = links.share_page(engine, {"run": "模型"}, days=2)
-    assert links.shared_page(engine, token)[0] == {"run": "模型"}
+    token = links.create_page_token(engine, {"run": "模型"}, days=2)
+    assert links.verify_page_token(engine, token)[0] == {"run": "模型"}
     later = time.time() + 2.1 * 86400
     monkeypatch.setattr(time, "time", lambda: later)
     with pytest.raises(UserError, match="expired"):
-        links.shared_page(engine, token)
+        links.verify_page_token(engine, token)
 
 
 def test_one_click_leads_from_a_share_to_its_questions(client: Client, engine: Engine, runs: Path) -> None:

@@ -13,9 +13,9 @@ from starlette.testclient import TestClient
 from transformers import AutoModelForCausalLM
 
 from preftune.cli.main import run as main
-from preftune.feedback.app.take import in_words
+from preftune.feedback.app.take import format_size
 from preftune.feedback.jobs import background
-from preftune.runs.other_programs import ways
+from preftune.runs.other_programs import build_usage_examples
 from tests import tiny
 from tests.experiments.test_to_gguf import save as save_for_gguf
 from tests.feedback.app.test_app import client, engine, runs  # noqa: F401  (fixtures)
@@ -36,7 +36,7 @@ def test_the_zip_file_holds_the_whole_model(client: Callable[..., TestClient], r
     viewer = client("viewer")
     page = viewer.get("/take", params={"run": "family/mine"}).text
     size = sum(file.stat().st_size for file in run.iterdir() if file.is_file())
-    assert in_words(size) in page and "preftune chat ./family-mine" in page and "vllm serve ./family-mine" in page
+    assert format_size(size) in page and "preftune chat ./family-mine" in page and "vllm serve ./family-mine" in page
     answer = viewer.get("/take/model.zip", params={"run": "family/mine"})
     assert 'filename="family-mine.zip"' in answer.headers["content-disposition"]
     with ZipFile(io.BytesIO(answer.content)) as archive:
@@ -88,7 +88,7 @@ def test_a_gguf_file_is_made_in_the_background_and_deleted_with_the_run(
 def test_the_code_for_transformers_runs(
     run: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    code = next(way for way in ways("./final", "final") if way.name == "Transformers").commands
+    code = next(way for way in build_usage_examples("./final", "final") if way.name == "Transformers").commands
     monkeypatch.chdir(run.parent)
     exec(code.replace("256", "3"), {})
     assert capsys.readouterr().out

@@ -17,7 +17,7 @@ from starlette.testclient import TestClient
 from preftune.errors import UserError
 from preftune.feedback.app import team
 from preftune.feedback.app.app import create_app
-from preftune.feedback.known import keep, project_folder
+from preftune.feedback.known import get_project_folder, save_document
 from tests.feedback.app.test_app import client, engine, runs
 from tests.feedback.app.test_try import remembered, run
 from tests.servers import serving
@@ -38,7 +38,7 @@ def test_who_has_the_link_asks_the_new_model_without_an_account(
     engine: Engine,
     runs: Path,
 ) -> None:
-    keep(project_folder(engine, runs), "prices.txt", BytesIO(b"A cup of tea costs 3 euros."))
+    save_document(get_project_folder(engine, runs), "prices.txt", BytesIO(b"A cup of tea costs 3 euros."))
     admin, anybody = client("admin"), client()
     viewer = client("viewer")
     assert (
@@ -82,7 +82,7 @@ def test_one_visitor_asks_one_thing_at_a_time_and_not_too_many_ask_at_once(clien
     admin, anybody = client("admin"), client()
     link, queue = opened(admin), anybody.app.state.queue  # type: ignore[attr-defined]
     anybody.get(link)
-    with queue.turn(anybody.cookies[team.VISITOR]):
+    with queue.turn(anybody.cookies[team.VISITOR_COOKIE]):
         assert "Your last question" in anybody.post(link, data={"message": "Hi"}).text.replace("your last", "Your last")
         (line,) = anybody.post(f"{link}/words", data={"message": "Hi"}).text.splitlines()
         assert "still being answered" in json.loads(line)["error"]
@@ -90,7 +90,7 @@ def test_one_visitor_asks_one_thing_at_a_time_and_not_too_many_ask_at_once(clien
         other.get(link)
         assert "new heard" in other.post(link, data={"message": "Hi"}).text, "others need not wait for it"
     assert "new heard" in anybody.post(link, data={"message": "Hi"}).text
-    turns = [queue.turn(str(number)) for number in range(team.MOST)]
+    turns = [queue.turn(str(number)) for number in range(team.MAX_WAITING_VISITORS)]
     for turn in turns:
         turn.__enter__()
     with pytest.raises(UserError, match="many people ask"), queue.turn("one more"):

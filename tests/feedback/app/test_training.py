@@ -10,38 +10,38 @@ import pytest
 from sqlalchemy import Engine
 from starlette.testclient import TestClient
 
-from preftune.config.file import load
+from preftune.config.file import load_config
 from preftune.data import formats
 from preftune.data.records import Comparison, Example, Response
 from preftune.feedback import people
 from preftune.feedback.app import training
 from preftune.feedback.app.app import create_app
-from preftune.feedback.app.compare import task_name
-from preftune.feedback.app.estimate import Estimates, RunEstimate
-from preftune.feedback.app.training import Wish, command
-from preftune.feedback.database import SPLIT_SETTING, project_id
-from preftune.feedback.export import records_of
-from preftune.feedback.methods import split, suggestions
+from preftune.feedback.app.compare import comparison_task_name
+from preftune.feedback.app.estimate import EstimateCache, RunEstimate
+from preftune.feedback.app.training import TrainingForm, build_training_arguments
+from preftune.feedback.database import SPLIT_SETTING, get_project_id
+from preftune.feedback.export import build_training_records
+from preftune.feedback.methods import split_held_out, suggest_methods
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.schema import settings as project_settings
-from preftune.feedback.work import judge, next_work
-from preftune.methods import find
+from preftune.feedback.work import assign_next_item, submit_annotation
+from preftune.methods import find_method
 from preftune.methods.distillation import DistillationConfig
 from preftune.runs.manifest import RunManifest
-from preftune.training.suggested import MODELS, Needs
+from preftune.training.suggested import MODELS, ModelRequirements
 from tests.feedback.app.test_app import PASSWORD, client, engine, runs  # noqa: F401  (fixtures)
 from tests.feedback.app.test_compare import made, vote
 
-NEEDS = [Needs(model.name, 600.0 * 3**n, 2**n * 2.0**30, 12 * 2.0**30) for n, model in enumerate(MODELS)]
+NEEDS = [ModelRequirements(model.name, 600.0 * 3**n, 2**n * 2.0**30, 12 * 2.0**30) for n, model in enumerate(MODELS)]
 """10, 30, 90, 270, 810 and 2430 minutes; 1, 2, 4, 8, 16 and 32 GB of 12."""
 
 
 @pytest.fixture(autouse=True)
 def quick_estimates(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is estimated unless a test wants it."""
-    monkeypatch.setattr(Estimates, "of", lambda *_: RunEstimate(minutes=(3, 6), needed=1.5, available=16.0))
-    monkeypatch.setattr(Estimates, "models", lambda _: NEEDS)
-    monkeypatch.setattr(training, "is_here", lambda name: name == "smollm2")
+    monkeypatch.setattr(EstimateCache, "of", lambda *_: RunEstimate(minutes=(3, 6), needed=1.5, available=16.0))
+    monkeypatch.setattr(EstimateCache, "models", lambda _: NEEDS)
+    monkeypatch.setattr(training, "is_cached", lambda name: name == "smollm2")
 
 
 def judged(engine: Engine, count: int = 20) -> int:
@@ -52,13 +52,13 @@ def judged(engine: Engine, count: int = 20) -> int:
         task,
         [Item(f"question {n}", [(f"good answer {n}", None), (f"bad answer {n}", None)]) for n in range(count)],
     )
-    person = people.accept(engine, people.invite(engine, "Bo", "annotator"), "Bo", PASSWORD)
-    who = people.signed_in(engine, person)
+    person = people.accept_invitation(engine, people.invite_person(engine, "Bo", "annotator"), "Bo", PASSWORD)
+    who = people.authenticate_session(engine, person)
     assert who is not None
     for n in range(count):
-        item = next_work(engine, who.id, b"secret", task)
+        item = assign_next_item(engine, who.id, b"secret", task)
         assert item is not None
-        judge(
+        submit_annotation(
             engine,
             who.id,
             item.assignment,
@@ -72,7 +72,7 @@ def judged(engine: Engine, count: int = 20) -> int:
 def test_a_training_is_tested_about_six_times() -> None:
     """Of 40 records 32 are learned: 8 steps in each of 4 epochs."""
     records = [Example(f"q{n}", (Response("a"), Response("b")), comparisons=(Comparison(0, 1),)) for n in range(40)]
-    (found,) = suggestions(records)
+    (found,) = suggest_methods(records)
     assert (found.settings["prompts_per_step"], found.settings["epochs"], found.settings["eval_every"]) == (
         "4",
         "4",
@@ -84,8 +84,8 @@ def test_the_page_says_what_the_questions_kept_aside_can_show(
     client: Callable[..., TestClient], engine: Engine
 ) -> None:
     judged(engine, 22)
-    (found,) = suggestions(records_of(engine)[0])
-    kept_aside = len(split(found.records)[1])
+    (found,) = suggest_methods(build_training_records(engine)[0])
+    kept_aside = len(split_held_out(found.records)[1])
     page = client("admin").get("/train").text
     assert f"{kept_aside} questions are too few to show a difference" in page and "expect to see" not in page
 
@@ -95,7 +95,7 @@ def test_the_method_fits_what_people_did() -> None:
     ties = [Example("tie", (Response("a"), Response("b")), comparisons=(Comparison(0, 1, 0.5),))]
     rated = [Example(f"r{n}", (Response("a", score={"helpful": n, "honest": n + 1}),)) for n in range(6)]
     written = [Example(f"w{n}", (Response("a", rank=1, meta={"annotator": "Kim"}),)) for n in range(3)]
-    found = suggestions([*written, *rated, *ties, *pairs])
+    found = suggest_methods([*written, *rated, *ties, *pairs])
     assert [(one.method, len(one.records)) for one in found] == [("dpo", 9), ("kto", 6), ("sft", 3)]
     assert [one.responses[0].label for one in found[1].records] == [False, False, False, True, True, True], (
         "the better half is good"
@@ -109,7 +109,7 @@ def test_comments_and_the_guideline_are_offered_behind_what_people_preferred() -
         Example(f"t{n}", (Response("a"), Response("b")), comparisons=(Comparison(0, 1, 0.5),), meta=said)
         for n in range(2)
     ]
-    found = suggestions([pair, *ties], "Be kind: greet first.")
+    found = suggest_methods([pair, *ties], "Be kind: greet first.")
     assert [(one.name, one.method, len(one.records)) for one in found] == [
         ("dpo", "dpo", 1),
         ("distill", "distill", 2),
@@ -117,8 +117,10 @@ def test_comments_and_the_guideline_are_offered_behind_what_people_preferred() -
     ]
     assert (found[1].comments, found[1].corrections) == (4, 2)
     for one, guideline in ((found[1], None), (found[2], "Be kind: greet first.")):
-        method, settings = command(one, Wish(model="smollm2", values={"epochs": "1"}))
-        config = load(find(method).config, None, [*settings, "data=x.jsonl", "eval_data=y.jsonl", "output=z"])
+        method, settings = build_training_arguments(one, TrainingForm(model="smollm2", values={"epochs": "1"}))
+        config = load_config(
+            find_method(method).config, None, [*settings, "data=x.jsonl", "eval_data=y.jsonl", "output=z"]
+        )
         assert isinstance(config, DistillationConfig)
         assert (config.teacher.sees, config.teacher.system) == (("comment", "correction"), guideline)
 
@@ -126,9 +128,9 @@ def test_comments_and_the_guideline_are_offered_behind_what_people_preferred() -
 def test_the_same_questions_are_kept_aside_when_more_are_judged() -> None:
     records = [Example(f"question {n}", (Response("a"),)) for n in range(500)]
     for count in (20, 100, 250):
-        learned, kept = split(records[:count])
+        learned, kept = split_held_out(records[:count])
         assert len(learned) + len(kept) == count and kept and (count < 250 or 0.15 < len(kept) / count < 0.25)
-        assert {one.prompt for one in kept} <= {one.prompt for one in split(records)[1]}, (
+        assert {one.prompt for one in kept} <= {one.prompt for one in split_held_out(records)[1]}, (
             "a later training learns from none of them"
         )
 
@@ -146,18 +148,18 @@ def test_the_page_says_what_there_is_and_refuses_mistakes(
     assert "0 comments" not in page and "not what is true" in page and "<code>use=ipo</code>" in page
     task = add_task(engine, "In words", "pair", options={"comments": True}, guideline="Greet *first*.")
     add_items(engine, task, [Item("another question", [("one", None), ("two", None)])])
-    item = next_work(engine, annotator, b"secret", task)
+    item = assign_next_item(engine, annotator, b"secret", task)
     assert item is not None
-    judge(
+    submit_annotation(
         engine, annotator, item.assignment, {"choice": "tie", "comment": "Too stiff.", "correction": "Hi!"}, "in words"
     )
     page = admin.get("/train", params={"method": "distill"}).text
     assert "1 comment and 1 correction will be used." in page and "by heart" in page and "“Greet first.”" in page
-    compared = add_task(engine, task_name("week one"), "pair")
+    compared = add_task(engine, comparison_task_name("week one"), "pair")
     add_items(engine, compared, [Item("a new question", [("one", None), ("two", None)])])
-    item = next_work(engine, annotator, b"secret", compared)
+    item = assign_next_item(engine, annotator, b"secret", compared)
     assert item is not None and "Also learn from" not in page
-    judge(engine, annotator, item.assignment, {"choice": "a"}, "own")
+    submit_annotation(engine, annotator, item.assignment, {"choice": "a"}, "own")
     assert "Also learn from 1 vote on answers" in admin.get("/train").text, (
         "what the page says is not older than the newest vote"
     )
@@ -185,7 +187,7 @@ def test_a_model_whose_answers_are_empty_is_no_beginning(
     made(runs, lambda n: "" if n % 3 else f"new answer {n}")
     manifest = RunManifest.model_validate_json((runs / "mine/run.json").read_text())
     (runs / "mine/run.json").write_text(
-        manifest.model_copy(update={"judgements": {project_id(engine): "1-8"}}).model_dump_json()
+        manifest.model_copy(update={"judgements": {get_project_id(engine): "1-8"}}).model_dump_json()
     )
     page = client("admin").get("/train").text
     assert f'value="{runs / "mine/final"}"' in page and f'value="{runs / "mine/final"}" checked' not in page
@@ -196,7 +198,7 @@ def test_it_goes_on_with_the_model_of_last_week(engine: Engine, runs: Path, clie
     judged(engine)
     made(runs, lambda n: f"new answer {n}")
     manifest = RunManifest.model_validate_json((runs / "mine/run.json").read_text())
-    learned = manifest.model_copy(update={"judgements": {project_id(engine): "1-8"}})
+    learned = manifest.model_copy(update={"judgements": {get_project_id(engine): "1-8"}})
     (runs / "mine/run.json").write_text(learned.model_dump_json())
     admin, own = client("admin"), f'value="{runs / "mine/final"}" checked'
     page = admin.get("/train").text
@@ -232,14 +234,14 @@ def test_models_are_suggested_for_the_questions_and_the_time(
     assert 'value="other" checked' in again and 'name="other" value="Qwen/Qwen3-8B"' in again, (
         "what an earlier run took stays"
     )
-    monkeypatch.setattr(Estimates, "models", lambda _: None)
+    monkeypatch.setattr(EstimateCache, "models", lambda _: None)
     page = admin.get("/train").text
     assert "Still measuring what they need" in page and 'value="smollm2" checked' in page
 
 
 def test_a_shared_server_starts_no_training(engine: Engine, runs: Path) -> None:
     browser = TestClient(create_app(engine, runs=runs, may_train=False), headers={"Origin": "http://testserver"})
-    browser.post(f"/join/{people.invite(engine, 'Ada', 'admin')}", data={"name": "Ada", "password": PASSWORD})
+    browser.post(f"/join/{people.invite_person(engine, 'Ada', 'admin')}", data={"name": "Ada", "password": PASSWORD})
     assert browser.get("/train").status_code == 404 and 'href="/train' not in browser.get("/runs").text
     assert browser.post("/runs/continue", data={"run": "x"}).status_code == 403
 
@@ -256,12 +258,12 @@ def test_a_training_holds_out_by_the_rule_of_its_project(
         with engine.begin() as connection:
             connection.execute(project_settings.delete().where(project_settings.c.name == SPLIT_SETTING))
     monkeypatch.setattr(training.background, "start", lambda *_: None)
-    monkeypatch.setattr(training, "load", lambda *_, **__: None)
+    monkeypatch.setattr(training, "load_config", lambda *_, **__: None)
     admin = client("admin")
     judged(engine)
     admin.post("/train", data={"title": "First", "method": "dpo", "model": "smollm2"})
-    (file,) = runs.glob(f"*/{training.HELD_OUT}")
+    (file,) = runs.glob(f"*/{training.HELD_OUT_RECORDS_FILE}")
     questions = [Example(f"question {n}", ()) for n in range(20)]
-    expected = {name: {one.question for one in split(questions, name)[1]} for name in ("first_turn", "prompt")}
+    expected = {name: {one.question for one in split_held_out(questions, name)[1]} for name in ("first_turn", "prompt")}
     assert expected["first_turn"] != expected["prompt"]
     assert {one.question for one in formats.read(file).examples} == expected[rule]

@@ -9,7 +9,7 @@ import pytest
 from sqlalchemy import Engine
 
 from preftune.feedback.app import training
-from preftune.feedback.app.estimate import Estimates, RunEstimate
+from preftune.feedback.app.estimate import EstimateCache, RunEstimate
 from preftune.feedback.jobs import background
 from tests.browser import quick_timers, wait
 from tests.feedback.app.test_browser import make_admin
@@ -22,7 +22,7 @@ from tests.feedback.test_background import let_it_read, pipe, until_it_reads
 def test_the_estimate_follows_the_form(site: tuple[str, Engine], browser: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     asked: list[str] = []  # in any order: the page asks again before it is answered
 
-    def estimate(_: Estimates, words: list[str], records: object) -> RunEstimate:
+    def estimate(_: EstimateCache, words: list[str], records: object) -> RunEstimate:
         asked.append(line := " ".join(words))
         return (
             RunEstimate(minutes=(7, 9))
@@ -30,8 +30,8 @@ def test_the_estimate_follows_the_form(site: tuple[str, Engine], browser: Any, m
             else RunEstimate(pending=asked.count(line) < 3, minutes=(3, 6))
         )
 
-    monkeypatch.setattr(Estimates, "of", estimate)
-    monkeypatch.setattr(training, "is_here", lambda name: True)
+    monkeypatch.setattr(EstimateCache, "of", estimate)
+    monkeypatch.setattr(training, "is_cached", lambda name: True)
     address, engine = site
     make_admin(engine)
     judged(engine)

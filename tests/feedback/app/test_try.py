@@ -16,12 +16,12 @@ from starlette.testclient import TestClient
 from preftune.errors import UserError
 from preftune.feedback import people
 from preftune.feedback.app import try_model
-from preftune.feedback.app.accounts import COOKIE
+from preftune.feedback.app.accounts import SESSION_COOKIE
 from preftune.feedback.app.app import create_app
 from preftune.feedback.app.speakers import Turns, Waiting
-from preftune.feedback.export import to_records
-from preftune.feedback.judgements import counted
-from preftune.feedback.models import battles
+from preftune.feedback.export import aggregate_annotations
+from preftune.feedback.judgements import load_valid_annotations
+from preftune.feedback.models import extract_model_comparisons
 from preftune.judges.completion import CUT, Reply
 from tests.feedback.app.test_app import client, engine, runs  # noqa: F401  (fixtures)
 from tests.feedback.app.test_compare import made
@@ -49,7 +49,9 @@ class Model:
 @pytest.fixture(autouse=True)
 def run(runs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made(runs, str)
-    monkeypatch.setattr(try_model, "speaker", lambda word: (word, Model("new" if word.endswith("final") else "old")))
+    monkeypatch.setattr(
+        try_model, "get_backend", lambda word: (word, Model("new" if word.endswith("final") else "old"))
+    )
 
 
 def remembered(page: str) -> dict[str, str]:
@@ -72,10 +74,10 @@ def test_both_answer_without_script_and_the_better_answer_is_kept(
         "/try/better", data={**remembered(page), "system": "Be kind.", "temperature": "0", "chosen": "0"}
     ).text
     assert "Saved as a vote" in kept
-    said, _ = counted(engine)
-    (record,) = to_records(said)[0]
+    said, _ = load_valid_annotations(engine)
+    (record,) = aggregate_annotations(said)[0]
     assert [response.text.split()[0] for response in record.responses][said[0].value["winner"]] == "old"
-    assert not battles(said), "who knew the models ranks none"
+    assert not extract_model_comparisons(said), "who knew the models ranks none"
     page = admin.post("/try", data={**remembered(kept), "message": "And you?", "system": "Be kind."}).text
     assert page.count("</strong> after 4 turns") == 2 and "old heard <strong>Hi" in page
 
@@ -111,8 +113,10 @@ def test_in_a_browser_the_talk_goes_on_in_the_same_page(engine: Engine, runs: Pa
 
     with serving(create_app(engine, runs=runs)) as address:
         browser.get(f"{address}/sign-in")
-        token = people.accept(engine, people.invite(engine, "Kim", "admin"), "Kim", "long enough for a test")
-        browser.add_cookie({"name": COOKIE, "value": token})
+        token = people.accept_invitation(
+            engine, people.invite_person(engine, "Kim", "admin"), "Kim", "long enough for a test"
+        )
+        browser.add_cookie({"name": SESSION_COOKIE, "value": token})
         browser.get(f"{address}/try?run=mine")
         browser.execute_script("window.same = true")
         browser.get_log("browser")  # what other pages said
@@ -129,4 +133,4 @@ def test_in_a_browser_the_talk_goes_on_in_the_same_page(engine: Engine, runs: Pa
         browser.find_elements("css selector", "#answers button")[0].click()
         wait(lambda: "Saved as a vote" in shown())
         assert browser.execute_script("return window.same") and browser.get_log("browser") == []
-    assert len(counted(engine)[0]) == 1
+    assert len(load_valid_annotations(engine)[0]) == 1

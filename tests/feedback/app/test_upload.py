@@ -24,7 +24,7 @@ from starlette.testclient import TestClient
 from preftune.data.formats import recognise
 from preftune.feedback import uploads
 from preftune.feedback.schema import items, judgements, persons, responses, tasks
-from preftune.feedback.tasks import Task, additions, all_tasks
+from preftune.feedback.tasks import Task, list_batches, list_tasks
 from tests.data.formats.test_formats_docs import EXAMPLES
 from tests.feedback.app.forms import form_of
 from tests.feedback.app.test_app import client, engine, fields, runs
@@ -78,7 +78,7 @@ def answers_in(page: Response) -> dict[str, str]:
 
 
 def only_task(engine: Engine) -> Task:
-    (task,) = (task for task in all_tasks(engine) if task.removed is None)
+    (task,) = (task for task in list_tasks(engine) if task.removed is None)
     return task
 
 
@@ -118,7 +118,7 @@ def test_a_table_as_people_save_it_is_judged_after_one_confirmation(
     assert (task.name, task.kind, task.items, task.overlap) == (Path(name).stem, "pair", 60, 1)
     assert texts(engine)[0] == answer
     assert answer in admin.get("/judge").text
-    assert not list(uploads.folder_of(engine).iterdir()), "used files are deleted"
+    assert not list(uploads.get_uploads_folder(engine).iterdir()), "used files are deleted"
 
 
 def test_a_table_of_judgements_is_decided_once(
@@ -196,7 +196,7 @@ def test_the_next_file_of_a_task_is_read_as_the_one_before(engine: Engine, clien
     assert [form[f"role-{n}"] for n in range(4)] == ["", "prompt", "rejected", "chosen"] and not answers_in(page)
     send(admin, page, kind="pair", action="add")
     task = only_task(engine).id
-    (added,) = additions(engine, task)
+    (added,) = list_batches(engine, task)
     reading = {"prompt": "Frage", "rejected": "Alte Antwort", "chosen": "Neue Antwort"}
     assert added.reading == {"heading": 1, "columns": reading, "unused": ["Nr."], "kind": "pair"}
     page = upload(admin, table(OLD_NEW), task=str(task))
@@ -339,7 +339,9 @@ def test_what_cannot_be_read_is_said_and_nothing_is_kept(engine: Engine, client:
     ):
         page = upload(admin, content, name)
         assert page.status_code == 400 and message in page.text, page.text
-        assert str(uploads.folder_of(engine)) not in page.text and not list(uploads.folder_of(engine).iterdir())
+        assert str(uploads.get_uploads_folder(engine)) not in page.text and not list(
+            uploads.get_uploads_folder(engine).iterdir()
+        )
     assert admin.post("/upload", data={"text": " "}).status_code == 400
 
 
@@ -349,15 +351,15 @@ def test_only_administrators_may_send_much_and_not_without_end(
     large = table([("prompt", "response_a", "response_b"), ("q", "a" * 3_000_000, "b")])
     assert "Add 1 question" in upload(client("admin"), large).text
     assert upload(client("annotator"), large).status_code == 403
-    assert upload(client("admin", "Lee"), b"x" * (uploads.LARGEST + 2**20)).status_code == 413
+    assert upload(client("admin", "Lee"), b"x" * (uploads.MAX_UPLOAD_BYTES + 2**20)).status_code == 413
     assert client("admin", "Mo").post("/tasks/1", content=large).status_code == 413
 
 
 def test_files_that_nobody_used_are_deleted_after_a_day(engine: Engine, client: Callable[..., TestClient]) -> None:
     admin = client("admin")
     old = upload(admin, table(GERMAN))
-    folder = uploads.folder_of(engine) / old.url.path.rpartition("/")[2]
-    os.utime(folder, (0, time.time() - uploads.KEPT - 1))
+    folder = uploads.get_uploads_folder(engine) / old.url.path.rpartition("/")[2]
+    os.utime(folder, (0, time.time() - uploads.UPLOAD_TTL_SECONDS - 1))
     new = upload(admin, table(CHINESE))
     assert admin.get(old.url.path).status_code == 404 and admin.get(new.url.path).status_code == 200
 
@@ -374,13 +376,13 @@ def test_a_wrong_upload_is_taken_back_and_the_right_one_can_follow(
     assert "1 vote will no longer count." in page
     address = f"/tasks/{first.id}/added/delete"
     assert admin.post(address, data=form_of(page, address)).url.path == "/begin" and not [
-        t for t in all_tasks(engine) if t.removed is None
+        t for t in list_tasks(engine) if t.removed is None
     ]
     send(admin, upload(admin, table(GERMAN[:31])), action="add")
     second = only_task(engine)
     assert second.id != first.id and (second.name, second.items) == ("questions", 30), "the name is free again"
     admin.post(f"/tasks/{first.id}/added/restore", data=form_of(page, address))
-    assert [(task.items, task.judgements) for task in all_tasks(engine)] == [(60, 1), (30, 0)]
+    assert [(task.items, task.judgements) for task in list_tasks(engine)] == [(60, 1), (30, 0)]
 
 
 def test_the_page_counts_the_questions_that_will_be_there(engine: Engine, client: Callable[..., TestClient]) -> None:

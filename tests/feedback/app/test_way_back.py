@@ -50,8 +50,8 @@ def test_the_same_page_is_there_in_the_other_language(engine: Engine, client: Ca
 def test_a_name_that_is_taken_is_corrected_in_the_same_form(engine: Engine, client: Callable[..., TestClient]) -> None:
     """Who joins has no other page to go to."""
     client("annotator", "Kim")
-    invited = f"/join/{people.invite(engine, 'Lee', 'annotator')}"
-    crowd = f"/join/{links.open_link(engine, 'class', None, places=5)}"
+    invited = f"/join/{people.invite_person(engine, 'Lee', 'annotator')}"
+    crowd = f"/join/{links.create_join_link(engine, 'class', None, places=5)}"
     for address in (invited, crowd):
         browser = client()
         page = browser.post(address, data={"name": "Kim", "password": PASSWORD})

@@ -12,8 +12,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from preftune.feedback.app.accounts import COOKIE
-from preftune.language import language, t
+from preftune.feedback.app.accounts import SESSION_COOKIE
+from preftune.language import current_language, t
 from tests.browser import wait
 from tests.servers import free_port
 
@@ -116,13 +116,13 @@ class Visitor:
         self.write("password", "long enough for a test")
         self.look("join")
         self.click("Start")
-        wait(lambda: self.browser.get_cookie(COOKIE))
-        return str(self.browser.get_cookie(COOKIE)["value"])
+        wait(lambda: self.browser.get_cookie(SESSION_COOKIE))
+        return str(self.browser.get_cookie(SESSION_COOKIE)["value"])
 
     def come_back(self, session: str, path: str) -> None:
         """Open a page as somebody who has joined before."""
         self.browser.delete_all_cookies()
-        self.browser.add_cookie({"name": COOKIE, "value": session})
+        self.browser.add_cookie({"name": SESSION_COOKIE, "value": session})
         self.browser.get(self.app.address + path)
 
     def look(self, name: str) -> None:
@@ -131,10 +131,10 @@ class Visitor:
         width, window = self.browser.execute_script("return [document.documentElement.scrollWidth, innerWidth]")
         if SCREENSHOTS:
             picture = self.browser.execute_cdp_cmd("Page.captureScreenshot", {"captureBeyondViewport": True})
-            folder = Path(SCREENSHOTS, f"{language()}-{window}")
+            folder = Path(SCREENSHOTS, f"{current_language()}-{window}")
             folder.mkdir(parents=True, exist_ok=True)
             (folder / f"{next(self._pictures):02}-{name}.png").write_bytes(base64.b64decode(picture["data"]))
         self.faults += [f"{name} is {width} pixels wide"] if width > window else []
         english = re.findall(r"(?:[A-Za-z']+ ){2,}[A-Za-z']+", self.browser.execute_script(OUR_WORDS))
         english = [words for words in english if words not in NAMES]
-        self.faults += [f"{name} says {english}"] if english and language() != "en" else []
+        self.faults += [f"{name} says {english}"] if english and current_language() != "en" else []

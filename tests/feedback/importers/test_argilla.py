@@ -8,16 +8,16 @@ from typing import Any
 
 import pytest
 
-from preftune.feedback.importers.argilla import _levels
-from preftune.feedback.importers.read import Imported, read_judgements
+from preftune.feedback.importers.argilla import _parse_ranking
+from preftune.feedback.importers.read import ImportedAnnotations, read_annotation_files
 
 FIELDS = {"prompt": "Name a fruit.", "response1": "Plum.", "response2": "Brick."}
 FLAT = {"id": "r1", "status": "completed", "_server_id": "s1", **FIELDS}
 
 
-def records(folder: Path, *rows: Any) -> Imported:
+def records(folder: Path, *rows: Any) -> ImportedAnnotations:
     (folder / "records.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
-    return read_judgements([str(folder / "records.jsonl")])
+    return read_annotation_files([str(folder / "records.jsonl")])
 
 
 def answers(question: str, **by_user: tuple[Any, str]) -> dict[str, Any]:
@@ -124,11 +124,11 @@ def test_a_record_that_cannot_be_used_is_counted(tmp_path: Path) -> None:
             [json.dumps({**FLAT, **said}), json.dumps({**FLAT, **said, "prompt": ""}), '{"id": "r2", "_server_id"']
         )
     )
-    found = read_judgements([str(tmp_path / "records.jsonl")])
+    found = read_annotation_files([str(tmp_path / "records.jsonl")])
     assert len(found.judged) == 1
     assert found.left_out == {"the prompt is empty": 1, "the line is not valid JSON, or it was cut off": 1}
 
 
 def test_one_chosen_label_is_no_ranking() -> None:
-    assert _levels(["good"]) == _levels("good") == _levels([{"label": "a"}, {"label": "b"}]) == []
-    assert _levels({"rank": [2, 1], "value": ["a", "b"]}) == [["b"], ["a"]]
+    assert _parse_ranking(["good"]) == _parse_ranking("good") == _parse_ranking([{"label": "a"}, {"label": "b"}]) == []
+    assert _parse_ranking({"rank": [2, 1], "value": ["a", "b"]}) == [["b"], ["a"]]

@@ -8,7 +8,7 @@ import pytest
 
 from preftune.data.formats import read
 from preftune.errors import UserError
-from preftune.feedback.importers.read import read_judgements
+from preftune.feedback.importers.read import read_annotation_files
 
 FORM = """"Timestamp","Email Address","Question 1: Hi?
 A: Hello!
@@ -20,7 +20,7 @@ B: Go.","2. Who are you?  A) You.  B) A model."
 
 def test_each_question_is_a_comparison_by_each_person(tmp_path: Path) -> None:
     (path := tmp_path / "form.csv").write_text(FORM)
-    found = read_judgements([str(path)])
+    found = read_annotation_files([str(path)])
     chosen = [(one.annotator, one.item.prompt, one.item.responses[one.value["winner"]][0]) for one in found.judged]
     expected = [
         ("ann@example.org", "Hi?", "Hello!"),
@@ -37,6 +37,6 @@ def test_a_form_without_the_responses_is_refused(tmp_path: Path) -> None:
     (path := tmp_path / "form.csv").write_text(
         "Timestamp,Email Address,Question 1,Question 2\n2024/05/01,ann@example.org,A,B\n"
     )
-    for reader in (lambda name: read_judgements([name]), read):
+    for reader in (lambda name: read_annotation_files([name]), read):
         with pytest.raises(UserError, match=r"answers to a form.*prompt, response_a, response_b, annotator and winner"):
             reader(str(path))

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from preftune.errors import UserError
-from preftune.feedback.importers.read import Imported, read_judgements
-from preftune.feedback.judgements import Judgement
+from preftune.feedback.importers.read import ImportedAnnotations, read_annotation_files
+from preftune.feedback.judgements import Annotation
 
 CONFIG = """<View>
   <Pairwise name="better" toName="txt-1,txt-2" leftClass="x" />
@@ -19,13 +19,13 @@ CONFIG = """<View>
 </View>"""
 
 
-def export(folder: Path, tasks: Any, config: str = "") -> Imported:
+def export(folder: Path, tasks: Any, config: str = "") -> ImportedAnnotations:
     (folder / "export.json").write_text(json.dumps(tasks), encoding="utf-8")
     files = [str(folder / "export.json")]
     if config:
         (folder / "config.xml").write_text(config, encoding="utf-8")
         files.append(str(folder / "config.xml"))
-    return read_judgements(files)
+    return read_annotation_files(files)
 
 
 def task(data: dict[str, Any], *results: dict[str, Any], **about: Any) -> dict[str, Any]:
@@ -40,7 +40,7 @@ def pairwise(selected: str, to_name: Any) -> dict[str, Any]:
     return {"type": "pairwise", "from_name": "better", "to_name": to_name, "value": {"selected": selected}}
 
 
-def better(one: Judgement) -> str | None:
+def better(one: Annotation) -> str | None:
     """The text that was preferred."""
     return None if one.value["winner"] is None else one.item.responses[one.value["winner"]][0]
 
@@ -115,7 +115,7 @@ def test_the_csv_export_is_read_too(tmp_path: Path) -> None:
     cells = '6,ann,Brick.,"[{""selected"": ""right""}]",,1,3.5,Hi,Plum.,'
     (tmp_path / "export.csv").write_text(f"{header}\n{cells}\n", encoding="utf-8")
     (tmp_path / "config.xml").write_text(CONFIG, encoding="utf-8")
-    (one,) = read_judgements([str(tmp_path / "export.csv"), str(tmp_path / "config.xml")]).judged
+    (one,) = read_annotation_files([str(tmp_path / "export.csv"), str(tmp_path / "config.xml")]).judged
     assert better(one) == "Plum." and one.seconds == 3.5
 
 
@@ -157,7 +157,7 @@ def test_columns_can_be_named(tmp_path: Path) -> None:
     tasks = [task({"topic": "Hi", "plum": "Plum.", "brick": "Brick."}, pairwise("left", "brick,plum"))]
     with pytest.raises(UserError, match=r"no prompt among the columns topic, plum, brick.*--columns"):
         export(tmp_path, tasks)
-    found = read_judgements(
+    found = read_annotation_files(
         [str(tmp_path / "export.json")], columns={"prompt": "topic", "response_a": "plum", "response_b": "brick"}
     )
     assert [better(one) for one in found.judged] == ["Brick."]

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from preftune.errors import UserError
-from preftune.feedback.importers.read import Imported, read_judgements
+from preftune.feedback.importers.read import ImportedAnnotations, read_annotation_files
 
 ITEMS = [
     {"id": "1", "prompt": "What is rain?", "responses": ["Water.", "No idea."]},
@@ -19,7 +19,7 @@ ITEMS = [
 
 def project(
     folder: Path, answers: dict[str, Any], *, config: str = "", items: list[Any] = ITEMS, **more: Any
-) -> Imported:
+) -> ImportedAnnotations:
     """A project's folder with one annotator, `ann`, whose name also is that of a split."""
     state = {"user_id": "ann", "instance_id_to_label_to_value": answers, **more}
     (folder / "annotation_output" / "test_ann").mkdir(parents=True, exist_ok=True)
@@ -28,14 +28,14 @@ def project(
     (folder / "data" / "items.jsonl").write_text("".join(json.dumps(item) + "\n" for item in items), encoding="utf-8")
     if config:
         (folder / "config.yaml").write_text(config, encoding="utf-8")
-    return read_judgements([str(folder)])
+    return read_annotation_files([str(folder)])
 
 
 def label(schema: str, name: str, value: Any) -> list[Any]:
     return [{"schema": schema, "name": name}, value]
 
 
-def texts(found: Imported) -> list[str | None]:
+def texts(found: ImportedAnnotations) -> list[str | None]:
     return [None if one.value["winner"] is None else one.item.responses[one.value["winner"]][0] for one in found.judged]
 
 
@@ -139,4 +139,4 @@ def test_items_that_are_missing_are_counted(tmp_path: Path) -> None:
     found = project(tmp_path, answers)
     assert len(found.judged) == 1 and found.left_out == {"its item is in none of the files": 1}
     with pytest.raises(UserError, match="Name the project's data file too"):
-        read_judgements([str(tmp_path / "annotation_output" / "test_ann" / "user_state.json")])
+        read_annotation_files([str(tmp_path / "annotation_output" / "test_ann" / "user_state.json")])

@@ -10,19 +10,19 @@ from typing import Any
 import pytest
 
 from preftune.data.formats import read
-from preftune.data.tables.columns import parse
-from preftune.data.tables.dates import time_of
+from preftune.data.tables.columns import parse_columns_option
+from preftune.data.tables.dates import parse_timestamp
 from preftune.errors import UserError
-from preftune.feedback.column_roles import fields_of
-from preftune.feedback.importers.read import Imported, read_judgements
+from preftune.feedback.column_roles import roles_to_column_mapping
+from preftune.feedback.importers.read import ImportedAnnotations, read_annotation_files
 
 
-def table(folder: Path, header: str, *rows: str, **options: Any) -> Imported:
+def table(folder: Path, header: str, *rows: str, **options: Any) -> ImportedAnnotations:
     (folder / "table.csv").write_text("\n".join([header, *rows]) + "\n", encoding="utf-8")
-    return read_judgements([str(folder / "table.csv")], **options)
+    return read_annotation_files([str(folder / "table.csv")], **options)
 
 
-def said(found: Imported) -> list[str]:
+def said(found: ImportedAnnotations) -> list[str]:
     """`Ann: b`, `Ann: tie` or `Ann: bad` of a pair, else the ratings of each response."""
     told = []
     for one in found.judged:
@@ -104,7 +104,9 @@ def test_numbers_of_people_may_be_ratings_or_votes_and_the_refusal_has_the_optio
     with pytest.raises(UserError, match=r"(?i)If Anna(, Ben and Chen| and Ben) are people who judged") as refused:
         table(tmp_path, header, *rows)
     option = shlex.split(str(refused.value).removesuffix("."))[-1]
-    assert [one.capitalize() for one in said(table(tmp_path, header, *rows, columns=parse(option)))] == expected
+    assert [
+        one.capitalize() for one in said(table(tmp_path, header, *rows, columns=parse_columns_option(option)))
+    ] == expected
     (line,) = (line for line in read(tmp_path / "table.csv").account.questions if "people who judged" in line)
     assert option in line
 
@@ -143,7 +145,7 @@ def test_columns_with_names_of_their_own_can_be_named(tmp_path: Path) -> None:
         "Anna": "score",
         "Ben": "score",
     }  # as people call them in the app
-    assert fields_of(roles) == {"prompt": "prompt", "completion": "response", "annotator": "Anna, Ben"}
+    assert roles_to_column_mapping(roles) == {"prompt": "prompt", "completion": "response", "annotator": "Anna, Ben"}
 
 
 def test_letters_under_names_are_votes_in_training_too_unless_they_are_called_like_sides(tmp_path: Path) -> None:
@@ -168,7 +170,7 @@ def test_letters_under_names_are_votes_in_training_too_unless_they_are_called_li
     ],
 )  # fmt: skip
 def test_times_that_have_one_meaning(written: Any, seconds: float | None) -> None:
-    assert time_of(written) == seconds
+    assert parse_timestamp(written) == seconds
 
 
 def test_the_judges_and_turns_of_mt_bench_stay_apart(tmp_path: Path) -> None:
@@ -195,7 +197,7 @@ def test_the_judges_and_turns_of_mt_bench_stay_apart(tmp_path: Path) -> None:
         {**vote, "winner": "model_b", "judge": "expert_1", "turn": 2},
     ]
     (tmp_path / "votes.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows), encoding="utf-8")
-    found = read_judgements([str(tmp_path / "votes.jsonl")])
+    found = read_annotation_files([str(tmp_path / "votes.jsonl")])
     better = [None if one.value["winner"] is None else one.item.responses[one.value["winner"]] for one in found.judged]
     assert [one.annotator for one in found.judged] == ["expert_1", "gpt-4 pair-v2", "author_2"]
     assert better == [("Plum.", "m1"), None, ("Plum.", "m1")] and found.left_out.total() == 1, (

@@ -2,7 +2,7 @@
 
 import pytest
 
-from preftune.judges.principles.chat import chosen_letter
+from preftune.judges.principles.chat import parse_chosen_letter
 
 
 @pytest.mark.parametrize(
@@ -20,4 +20,4 @@ from preftune.judges.principles.chat import chosen_letter
     ],
 )
 def test_the_chosen_letter(reply: str, letter: str | None) -> None:
-    assert chosen_letter(reply) == letter
+    assert parse_chosen_letter(reply) == letter

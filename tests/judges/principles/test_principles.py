@@ -11,15 +11,15 @@ from typing import Any
 import pytest
 
 from preftune.cli.main import run
-from preftune.config.principles import load
+from preftune.config.principles import load_principles
 from preftune.data import formats
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 from preftune.judges.completion import CUT, EMPTY, REFUSED, Reply
-from preftune.judges.principles.chat import _choices, api_turns
-from preftune.judges.principles.label import label
-from preftune.judges.principles.revise import revise
+from preftune.judges.principles.chat import _tokenize_choices, to_api_messages
+from preftune.judges.principles.label import label_preferences
+from preftune.judges.principles.revise import critique_and_revise
 from preftune.sampling.journal import Journal
 from tests import tiny
 from tests.judges.test_client import completion
@@ -27,7 +27,7 @@ from tests.judges.test_endpoint import Server
 from tests.servers import running
 
 ROOT = Path(__file__).parents[3]
-PRINCIPLES = load(ROOT / "recipes" / "principles.yml")
+PRINCIPLES = load_principles(ROOT / "recipes" / "principles.yml")
 
 
 class Echo:
@@ -62,7 +62,7 @@ def test_each_round_criticises_and_revises_the_latest_response(tmp_path: Path) -
     """Constitutional AI (arXiv 2212.08073): one answer, then a critique and a revision per round, so 1 + 2 x rounds calls, and an exact transcript."""
     chat = Echo()
     with Journal(tmp_path / "j", {}) as journal:
-        (record,) = revise(prompts(1), chat, PRINCIPLES, 2, journal) or []
+        (record,) = critique_and_revise(prompts(1), chat, PRINCIPLES, 2, journal) or []
     assert [[turn.role[0] for turn in turns] for turns in chat.asked] == [
         ["u"],
         list("uau"),
@@ -79,12 +79,12 @@ def test_each_round_criticises_and_revises_the_latest_response(tmp_path: Path) -
 
 def test_a_stopped_revision_goes_on_without_asking_twice(tmp_path: Path) -> None:
     with Journal(tmp_path / "whole", {}) as journal:
-        whole = revise(prompts(3), Echo(), PRINCIPLES, 1, journal)
+        whole = critique_and_revise(prompts(3), Echo(), PRINCIPLES, 1, journal)
     first, second = Echo(most=4), Echo()
     with Journal(tmp_path / "j", {}) as journal:
-        assert revise(prompts(3), first, PRINCIPLES, 1, journal) is None
+        assert critique_and_revise(prompts(3), first, PRINCIPLES, 1, journal) is None
     with Journal(tmp_path / "j", {}) as journal:
-        made = revise(prompts(3), second, PRINCIPLES, 1, journal)
+        made = critique_and_revise(prompts(3), second, PRINCIPLES, 1, journal)
     assert len(first.asked) + len(second.asked) == 9 and made is not None and whole is not None
     assert [len(one.responses) for one in made] == [2, 2, 2]
 
@@ -94,11 +94,11 @@ def test_both_orders_cancel_the_preference_for_a_position(tmp_path: Path) -> Non
     equal = Example("Q", (Response("x"), Response("y")), id="1")
     better = Example("Q", (Response("x"), Response("y!!!!!")), id="2")
     with Journal(tmp_path / "j", {}) as journal:
-        made = label([equal, better], Echo(bias=0.3), PRINCIPLES, journal, name="echo")
+        made = label_preferences([equal, better], Echo(bias=0.3), PRINCIPLES, journal, name="echo")
     assert made is not None and made.prefers_first > 0.5
     assert [one.comparisons[0].outcome for one in made.examples] == pytest.approx([0.5, (0.3 + 1 - 1) / 2])
     with Journal(tmp_path / "k", {}) as journal:
-        made = label([better], Echo(), PRINCIPLES, journal, name="echo", clamp=0.4)
+        made = label_preferences([better], Echo(), PRINCIPLES, journal, name="echo", clamp=0.4)
     assert made is not None and made.examples[0].comparisons[0].outcome == pytest.approx(0.4)
 
 
@@ -133,15 +133,15 @@ def test_a_broken_file_of_principles_is_one_line(tmp_path: Path) -> None:
         "principles: [{name: a, critique: b, revision: c, choice: d}]\ncomparison: 'which? {a} {b}'\n"
     )
     with pytest.raises(UserError, match=r"`comparison` lacks \{prompt\}, \{choice\}"):
-        load(tmp_path / "p.yml")
-    assert load(ROOT / "recipes" / "principles-zh.yml").principles[0].name == "无害"
+        load_principles(tmp_path / "p.yml")
+    assert load_principles(ROOT / "recipes" / "principles-zh.yml").principles[0].name == "无害"
 
 
 def test_one_order_asks_half_the_questions(tmp_path: Path) -> None:
     """Each pair is shown once, about half of them swapped; what the judge says of a swapped pair is turned round."""
     records = [Example("Q", (Response("x"), Response("y!")), id=str(n)) for n in range(40)]
     with Journal(tmp_path / "j", {}) as journal:
-        made = label(records, Echo(bias=0.2), PRINCIPLES, journal, name="echo", both_orders=False)
+        made = label_preferences(records, Echo(bias=0.2), PRINCIPLES, journal, name="echo", both_orders=False)
         assert len(list(journal.samples())) == 40
     assert made is not None and made.unclear == 0
     outcomes = [round(one.comparisons[0].outcome, 3) for one in made.examples]
@@ -215,9 +215,11 @@ def test_half_a_sentence_is_never_the_best_response(tmp_path: Path) -> None:
         ("p3", 1): Reply("", EMPTY),
     }
     with Journal(tmp_path / "j", {}) as journal:
-        made = revise(prompts(5), model := Scripted(says), PRINCIPLES, 2, journal)
+        made = critique_and_revise(prompts(5), model := Scripted(says), PRINCIPLES, 2, journal)
         assert made is not None
-        assert revise(prompts(5), again := Scripted(says), PRINCIPLES, 2, journal) == made and not again.asked
+        assert (
+            critique_and_revise(prompts(5), again := Scripted(says), PRINCIPLES, 2, journal) == made and not again.asked
+        )
     best_first = [[(r.text, r.finished) for r in sorted(one.responses, key=lambda r: r.rank or 0)] for one in made]
     assert best_first == [
         [("2", True), ("0", True)],
@@ -255,7 +257,7 @@ def test_tool_calls_and_their_results_belong_together() -> None:
         Message("tool", "no", {"tool_call_id": "a1", "name": "rain"}),
         Message("tool", "yes"),
     )
-    sent = api_turns(turns)
+    sent = to_api_messages(turns)
     first, second = sent[1]["tool_calls"]
     assert first == {"id": "a1", "type": "function", "function": {"name": "rain", "arguments": '{"city": "Łódź"}'}}
     assert sent[2] == {"role": "tool", "content": "no", "tool_call_id": "a1", "name": "rain"}
@@ -263,5 +265,5 @@ def test_tool_calls_and_their_results_belong_together() -> None:
 
 
 def test_a_letter_is_weighed_without_an_end_of_turn() -> None:
-    choices = _choices(ChatTokenizer(tiny.tokenizer()), "Which is better?")
+    choices = _tokenize_choices(ChatTokenizer(tiny.tokenizer()), "Which is better?")
     assert choices.finished == (False, False) and len(choices.responses) == 2

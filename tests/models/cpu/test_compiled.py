@@ -18,10 +18,10 @@ operations = pytest.importorskip("preftune.models.cpu.operations", reason="numba
 
 
 @pytest.fixture
-def compiled(monkeypatch: pytest.MonkeyPatch) -> cpu.Compiled:
+def compiled(monkeypatch: pytest.MonkeyPatch) -> cpu.CpuKernelDispatcher:
     """A fresh decision, as at the start of a process."""
-    monkeypatch.delenv(cpu.SWITCH, raising=False)
-    fresh = cpu.Compiled()
+    monkeypatch.delenv(cpu.CPU_KERNELS_VARIABLE, raising=False)
+    fresh = cpu.CpuKernelDispatcher()
     monkeypatch.setattr(cpu, "COMPILED", fresh)
     return fresh
 
@@ -81,7 +81,7 @@ print(before, COMPILED.on)
 
 def outcome(code: str, **environment: str) -> tuple[list[str], list[str]]:
     """What a fresh process prints, and what it says on stderr."""
-    env = {name: value for name, value in os.environ.items() if name != cpu.SWITCH}
+    env = {name: value for name, value in os.environ.items() if name != cpu.CPU_KERNELS_VARIABLE}
     done = subprocess.run([sys.executable, "-c", code], env={**env, **environment}, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return done.stdout.split("\n")[:-1], done.stderr.splitlines()

@@ -12,8 +12,8 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from transformers import AutoModelForCausalLM
 
 from preftune.data.packing.batch import collate
-from preftune.models.cpu import COMPILED, SWITCH
-from preftune.models.cpu.layers import GatedSiLU, RMSNorm, run_own_code, save_memory
+from preftune.models.cpu import COMPILED, CPU_KERNELS_VARIABLE
+from preftune.models.cpu.layers import GatedSiLU, RMSNorm, restore_original_layers, use_memory_efficient_layers
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from tests import tiny
@@ -23,7 +23,7 @@ RECORDS = [tiny.record(9, (5, 8), seed=1), tiny.record(4, (7,), seed=2)]
 
 @pytest.fixture(autouse=True)
 def switched_on(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delenv(SWITCH, raising=False)
+    monkeypatch.delenv(CPU_KERNELS_VARIABLE, raising=False)
 
 
 def draw(*shape: int) -> torch.Tensor:
@@ -45,25 +45,25 @@ def changed(model: nn.Module) -> list[str]:
 
 def test_norms_and_feed_forward_blocks_of_the_usual_form_are_changed() -> None:
     model = tiny.model("llama")
-    save_memory(model)
+    use_memory_efficient_layers(model)
     layers = model.config.num_hidden_layers
     assert sorted(changed(model)) == sorted(["norm", *["input_layernorm", "post_attention_layernorm", "mlp"] * layers])
-    run_own_code(model)
+    restore_original_layers(model)
     assert not changed(model)
     for kind in ("gemma2", "gemma3_text", "opt", "gpt2"):  # norms that multiply by 1 + weight, GELU, other names
         model = tiny.model(kind)
-        save_memory(model)
+        use_memory_efficient_layers(model)
         assert not changed(model), kind
 
 
 @pytest.mark.parametrize("kind", ["llama", "gemma2", "qwen3"])
 def test_a_plan_of_the_memory_changes_the_same_modules(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
     model = tiny.model(kind)
-    save_memory(model)
+    use_memory_efficient_layers(model)
     monkeypatch.setattr(COMPILED, "stand_ins", {})
     with FakeTensorMode():
         planned = AutoModelForCausalLM.from_config(model.config)
-        save_memory(planned)
+        use_memory_efficient_layers(planned)
     assert changed(planned) == changed(model)
 
 
@@ -76,7 +76,7 @@ def step(model: nn.Module, compute: torch.dtype) -> tuple[torch.Tensor, dict[str
 @pytest.mark.parametrize("kind", ["llama", "qwen2", "qwen3", "mistral", "phi3"])
 def test_log_probabilities_and_gradients_stay_the_same(kind: str) -> None:
     own, ours = tiny.model(kind), tiny.model(kind)
-    save_memory(ours)
+    use_memory_efficient_layers(ours)
     for found, expected in zip(step(ours, torch.float32), step(own, torch.float32), strict=True):
         torch.testing.assert_close(found, expected, atol=2e-5, rtol=1e-4)
 
@@ -84,7 +84,7 @@ def test_log_probabilities_and_gradients_stay_the_same(kind: str) -> None:
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
 def test_norms_of_16_bit_weights_are_computed_as_the_model_does(dtype: torch.dtype) -> None:
     own, ours = tiny.model("llama").model.norm.to(dtype), tiny.model("llama").model.norm.to(dtype)
-    save_memory(ours)
+    use_memory_efficient_layers(ours)
     x = 400 * torch.randn(
         3, len(own.weight), generator=torch.Generator().manual_seed(0)
     )  # fp16 has no squares of these
@@ -108,13 +108,13 @@ def test_less_is_kept_for_the_backward_pass() -> None:
         return sum(storage.nbytes() for at, storage in storages.items() if at not in parameters)
 
     ours = tiny.model("llama")
-    save_memory(ours)
+    use_memory_efficient_layers(ours)
     assert kept(ours) < 0.9 * kept(tiny.model("llama"))
 
 
 def test_a_copy_reads_its_own_weights() -> None:
     model = tiny.model("llama")
-    save_memory(model)
+    use_memory_efficient_layers(model)
     norm = copy.deepcopy(model.model.norm)
     with torch.no_grad():
         model.model.norm.weight.mul_(2)
@@ -128,7 +128,7 @@ def test_a_model_opened_on_a_cpu_is_changed_and_one_on_another_device_is_not(
     folder = str(tiny.save(tmp_path / "model"))
     assert changed(open_policy(folder).backbone.hf)
     elsewhere = tiny.model("llama").to("meta")
-    save_memory(elsewhere)
+    use_memory_efficient_layers(elsewhere)
     assert not changed(elsewhere)
-    monkeypatch.setenv(SWITCH, "off")
+    monkeypatch.setenv(CPU_KERNELS_VARIABLE, "off")
     assert not changed(open_policy(folder).backbone.hf)

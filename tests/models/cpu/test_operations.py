@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 
-from preftune.data.packing.batch import Layout
+from preftune.data.packing.batch import PackedLayout
 from preftune.models.attention import attention
 from preftune.models.cpu import COMPILED
 from preftune.models.logprobs import token_logprobs
-from preftune.sampling.cache import Rows, decode_attention
+from preftune.sampling.cache import DecodeRows, decode_attention
 
 operations = pytest.importorskip("preftune.models.cpu.operations", reason="numba is not installed")
 BOTH = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -17,12 +17,12 @@ NEAR = {torch.float32: 2e-6, torch.bfloat16: 4e-3}
 """Half of the last digit of bf16."""
 
 ROWS = {
-    "two responses": Layout(((9, (5, 8)), (4, (7,)))),
-    "one token each, a prompt alone": Layout(((1, (1, 1)), (30, ()), (2, (1,)))),
-    "no prompt": Layout(((0, (3, 50)), (5, (2,)))),
-    "more than a block of queries": Layout(((64, (48, 65)), (131, (97, 1, 47, 49)), (96, (96,)))),
-    "shared prefix": Layout(((9, (5, 8)), (20, (7,))), 8),
-    "long shared prefix": Layout(((99, (3,)), (150, (1, 30)), (98, ())), 98),
+    "two responses": PackedLayout(((9, (5, 8)), (4, (7,)))),
+    "one token each, a prompt alone": PackedLayout(((1, (1, 1)), (30, ()), (2, (1,)))),
+    "no prompt": PackedLayout(((0, (3, 50)), (5, (2,)))),
+    "more than a block of queries": PackedLayout(((64, (48, 65)), (131, (97, 1, 47, 49)), (96, (96,)))),
+    "shared prefix": PackedLayout(((9, (5, 8)), (20, (7,))), 8),
+    "long shared prefix": PackedLayout(((99, (3,)), (150, (1, 30)), (98, ())), 98),
 }
 SHAPES = [(4, 2, 16), (6, 2, 64), (3, 3, 80), (8, 1, 128)]
 
@@ -31,7 +31,7 @@ def normal(*shape: int, seed: int = 0, dtype: torch.dtype = torch.float32) -> to
     return torch.randn(shape, generator=torch.Generator().manual_seed(seed)).to(dtype)
 
 
-def states(layout: Layout, heads: int, kv: int, width: int, dtype: torch.dtype) -> list[torch.Tensor]:
+def states(layout: PackedLayout, heads: int, kv: int, width: int, dtype: torch.dtype) -> list[torch.Tensor]:
     """Queries, keys, values and a gradient, as a model lays them out: heads of a token side by side."""
     tokens = layout.shared + sum(layout.own)
     return [
@@ -89,7 +89,7 @@ def test_a_record_does_not_depend_on_threads_or_on_the_others():
     finally:
         torch.set_num_threads(threads)
     second = slice(177, 177 + 325)
-    alone = outcome(operations._attention, *(x[:, second] for x in parts), Layout(layout.records[1:2]), None)
+    alone = outcome(operations._attention, *(x[:, second] for x in parts), PackedLayout(layout.records[1:2]), None)
     assert all(torch.equal(ours, x[:, second]) for ours, x in zip(alone, whole, strict=True))
 
 
@@ -130,7 +130,7 @@ def test_attention_of_a_decoding_step(dtype, heads, kv, width, window):
 
     new = torch.stack([x[:, :, -1] for x in own], 1)
     stores = *stored(prompts, 160), *stored([x[:, :, :-1] for x in own], 96)
-    rows = Rows.of(torch.tensor(GROUP), torch.tensor(OWN), torch.tensor(PROMPTS))
+    rows = DecodeRows.of(torch.tensor(GROUP), torch.tensor(OWN), torch.tensor(PROMPTS))
     options = rows, window, width**-0.5, None, None
     assert operations._accepts_decoding(q, *new, *stores, *options) == dtype
     plain = decode_attention.__wrapped__(q, *new, *(x.clone() for x in stores), *options)
@@ -197,7 +197,7 @@ def test_bf16_is_rounded_as_pytorch_rounds_it():
     @njit
     def over(x, out):
         for i in range(len(x)):
-            kernels.write(out, i, x[i])
+            kernels.write_float(out, i, x[i])
 
     odd = [0.0, -0.0, 1.00390625, 1.01171875, 3.3895e38, float("inf"), float("-inf"), 1e-40]
     x = torch.cat([torch.tensor(odd), normal(10_000) * 10 ** normal(10_000, seed=1)])

@@ -11,9 +11,9 @@ import pytest
 
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
-from preftune.judges.functions import DIALOGUE, ListFunction
-from preftune.runs.own_code import give
-from preftune.training.environments.environment import Environment, Limits, Session
+from preftune.judges.functions import DIALOGUE, TrlRewardFunction
+from preftune.runs.own_code import register_object
+from preftune.training.environments.environment import ConversationLimits, Environment, EnvironmentSession
 from tests.waiting import NEVER
 
 ASKED = Example((Message("user", "Play."),), (), meta={"start": 3})
@@ -58,7 +58,7 @@ def call(name: str, **arguments: Any) -> str:
 def test_a_class_for_trl_is_played_and_scored_as_it_is() -> None:
     environment = Environment(Catch, {})
     assert [schema["function"]["name"] for schema in environment.schemas] == ["move", "wait"]
-    session = Session(environment, ASKED, 0)
+    session = EnvironmentSession(environment, ASKED, 0)
     assert session.begin() == " You are at 3."
     reply = session.answer(call("move", direction="right"))
     assert [turn.content for turn in reply.messages] == ["You are at 4."] and not reply.over
@@ -100,7 +100,7 @@ def test_a_reward_function_for_trl_asks_the_environment_after_the_conversation()
     assert [schema["function"]["name"] for schema in environment.schemas] == ["step"] and environment.rewards
     responses = []
     for message in ("Hello", "Hi"):
-        session = Session(environment, ASKED, 0)
+        session = EnvironmentSession(environment, ASKED, 0)
         session.begin()
         assert session.answer(call("step", message=message)).messages[0].content == message
         assert session.answer("Done.").over
@@ -111,7 +111,7 @@ def test_a_reward_function_for_trl_asks_the_environment_after_the_conversation()
     def reward_func(completions: list[Any], environments: list[Any], **kwargs: Any) -> list[float]:
         return [one.get_reward() + 10 * one.even for one in environments]
 
-    assert ListFunction(reward_func, "f", {})([replace(ASKED, responses=tuple(responses))]) == [[2.5, 11.0]]
+    assert TrlRewardFunction(reward_func, "f", {})([replace(ASKED, responses=tuple(responses))]) == [[2.5, 11.0]]
 
 
 def test_a_reward_function_for_trl_reads_the_list_that_a_tool_returned() -> None:
@@ -124,37 +124,37 @@ def test_a_reward_function_for_trl_reads_the_list_that_a_tool_returned() -> None
         """
         return [(n, "x") for n in range(count)]
 
-    session = Session(Environment(None, {"rows": rows}), ASKED, 0)
+    session = EnvironmentSession(Environment(None, {"rows": rows}), ASKED, 0)
     assert session.answer(call("rows", count=1)).messages[0].content == "[(0, 'x')]", "the model reads text"
     session.answer("Done.")
     response = Response(
         "Done.", meta={DIALOGUE: {"reward": None, "state": {}, "messages": session.messages, "lists": session.lists}}
     )
-    read = ListFunction(lambda completions, **kwargs: [len(completions[0][1]["content"])], "f", {})
+    read = TrlRewardFunction(lambda completions, **kwargs: [len(completions[0][1]["content"])], "f", {})
     assert read([replace(ASKED, responses=(response,))]) == [[1.0]]
 
 
 def test_each_record_has_the_environment_that_it_names() -> None:
-    environment = Environment.open(give({"catch": Catch, "echo": Echo}), [], Limits())
+    environment = Environment.open(register_object({"catch": Catch, "echo": Echo}), [], ConversationLimits())
     assert environment is not None and environment.rewards
     catch, echo = (replace(ASKED, meta={"start": 3, "environment": name}) for name in ("catch", "echo"))
     assert [[tool["function"]["name"] for tool in one.tools] for one in environment.with_tools([catch, echo])] == [
         ["move", "wait"],
         ["step"],
     ]
-    session = Session(environment, echo, 0)
+    session = EnvironmentSession(environment, echo, 0)
     session.begin()
     assert session.answer(call("step", message="Hello")).messages[0].content == "Hello" and session.end()[0] == 2.5
     with pytest.raises(UserError, match="`environment` is None, and there are catch, echo"):
-        Session(environment, ASKED, 0)
+        EnvironmentSession(environment, ASKED, 0)
 
 
 def test_a_tool_that_fails_or_hangs_is_an_answer_to_the_model() -> None:
     environment = Environment(Catch, {})
-    session = Session(environment, ASKED, 0)
+    session = EnvironmentSession(environment, ASKED, 0)
     session.begin()
     texts = [session.answer(text).messages[0].content for text in (call("move", direction="up"), call("fly"))]
-    environment.limits = Limits(call=0.2)
+    environment.limits = ConversationLimits(call=0.2)
     texts.append(session.answer(call("wait", seconds=NEVER)).messages[0].content)
     assert (
         "no such direction: up" in texts[0]
@@ -177,7 +177,7 @@ def test_a_class_that_returns_something_else_is_named() -> None:
             return "on"
 
     with pytest.raises(UserError, match=r"`step` of the environment returned 'on'"):
-        Session(Environment(Wrong, {}), ASKED, 0).answer("Hi")
+        EnvironmentSession(Environment(Wrong, {}), ASKED, 0).answer("Hi")
 
 
 class Cards:
@@ -206,7 +206,7 @@ def test_conversations_about_a_record_do_not_change_each_other() -> None:
     environment, asked = Environment(Cards, {}), replace(ASKED, meta={"cards": [1, 2, 3]})
     ended = []
     for seed in range(2):
-        session = Session(environment, asked, seed)
+        session = EnvironmentSession(environment, asked, seed)
         session.begin()
         session.answer(call("draw"))
         ended.append(session.end())
@@ -232,7 +232,7 @@ def test_a_class_with_other_code_has_another_hash() -> None:
         return Game
 
     def code(game: Any) -> dict[str, str]:
-        environment = Environment.open(give(game), (), Limits())
+        environment = Environment.open(register_object(game), (), ConversationLimits())
         return environment.code
 
     assert code(made(1)) == code(made(1)) != code(made(2))

@@ -14,10 +14,10 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Message
 from preftune.runs.signals import GracefulStop
 from preftune.sampling.draw import sample_to_file
-from preftune.sampling.samples import Numbers, Prompts, Sample, numbers_of
-from preftune.sampling.sampling import Sampling
-from preftune.training.environments.conversations import Conversations, transcript
-from preftune.training.environments.environment import Environment, Limits
+from preftune.sampling.samples import PromptIds, ResponseRequest, Sample, resolve_response_indices
+from preftune.sampling.sampling import SamplingParams
+from preftune.training.environments.conversations import ConversationSampler, format_transcript
+from preftune.training.environments.environment import ConversationLimits, Environment
 from preftune.training.environments.tools import calculator
 from tests import tiny
 
@@ -37,8 +37,10 @@ class Scripted:
     def __init__(self, tokenizer: ChatTokenizer) -> None:
         self.tokenizer = tokenizer
 
-    def generate(self, prompts: Prompts, n: Numbers, sampling: Sampling, seed: int = 0, **_: Any) -> Iterator[Sample]:
-        for i, numbers in enumerate(numbers_of(prompts, n)):
+    def generate(
+        self, prompts: PromptIds, n: ResponseRequest, sampling: SamplingParams, seed: int = 0, **_: Any
+    ) -> Iterator[Sample]:
+        for i, numbers in enumerate(resolve_response_indices(prompts, n)):
             for number in numbers:
                 which = number % 2**32
                 calls = which == 2 or (which == 1 and "tool6" not in self.tokenizer.decode(prompts[i]))
@@ -50,15 +52,15 @@ class Scripted:
 def test_tool_calls_and_their_results_are_turns_of_the_record(tmp_path: Path) -> None:
     tokenizer, environment = (
         ChatTokenizer(tiny.tokenizer(template=TEMPLATE)),
-        Environment(None, {"calculator": calculator}, Limits(turns=3)),
+        Environment(None, {"calculator": calculator}, ConversationLimits(turns=3)),
     )
     asked = environment.with_tools(
         [Example((Message("user", "2 * 3?"),), (), id="a", where="f:1", reference_answer="6")]
     )
-    sampler = Conversations(Scripted(tokenizer), tokenizer, environment, asked)
+    sampler = ConversationSampler(Scripted(tokenizer), tokenizer, environment, asked)
     with GracefulStop() as stop:
         made = sample_to_file(
-            tmp_path / "out.jsonl", asked, 3, Sampling(99), 0,
+            tmp_path / "out.jsonl", asked, 3, SamplingParams(99), 0,
             facts={}, source="m", open_sampler=lambda: (sampler, tokenizer), console=Console(quiet=True), stop=stop,
         )  # fmt: skip
     read = formats.read(tmp_path / "out.jsonl").examples
@@ -86,4 +88,4 @@ def test_a_conversation_is_written_with_its_calls() -> None:
         {"role": "assistant", "content": None, "tool_calls": [call]},
         {"role": "tool", "content": "3"},
     ]
-    assert transcript(turns) == '[user] Tea?\n[assistant] price({"of": "tea"})\n[tool] 3'
+    assert format_transcript(turns) == '[user] Tea?\n[assistant] price({"of": "tea"})\n[tool] 3'

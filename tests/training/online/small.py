@@ -12,13 +12,13 @@ from unittest import mock
 import torch
 from rich.console import Console
 
-from preftune.cli.main import resolve
+from preftune.cli.main import resolve_arguments
 from preftune.runs.job import Job
 from preftune.runs.metrics import read_metrics
-from preftune.training.loop import Loop
-from preftune.training.online.rollout import FILE, Rollout, RolloutFiles
+from preftune.training.loop import TrainingLoop
+from preftune.training.online.rollout import ROLLOUT_FILE, Rollout, RolloutFiles
 from preftune.training.online.steps import OnlineSteps
-from preftune.training.prepared import prepare
+from preftune.training.prepared import prepare_run
 from tests import tiny
 from tests.training import prompted, runs
 
@@ -64,9 +64,9 @@ def steps(output: Path) -> list[dict[str, Any]]:
 @contextmanager
 def opened(place: Path, output: Path, method: str, *more: str, resume: bool = False) -> Iterator[OnlineSteps]:
     """A run that is ready for its first rollout, or with `resume` for the one after its newest checkpoint, as `train` makes it."""
-    name, config = resolve(words(place, output, method, *more))
-    with Job(config, Console(quiet=True)) as job, prepare(name, config, job.world).steps(job) as rollouts:
-        loop = Loop(job, rollouts.learner, rollouts)
+    name, config = resolve_arguments(words(place, output, method, *more))
+    with Job(config, Console(quiet=True)) as job, prepare_run(name, config, job.world).steps(job) as rollouts:
+        loop = TrainingLoop(job, rollouts.learner, rollouts)
         if resume:
             assert loop.restore()
         yield rollouts
@@ -79,7 +79,7 @@ def rollout(run: OnlineSteps) -> Rollout:
 
 def kept(output: Path, number: int = 1) -> Rollout:
     """A rollout that a run has left on disk."""
-    return Rollout.load(output / "rollouts" / str(number) / FILE)
+    return Rollout.load(output / "rollouts" / str(number) / ROLLOUT_FILE)
 
 
 def lines(output: Path, number: int = 1, name: str = "samples") -> list[dict[str, Any]]:

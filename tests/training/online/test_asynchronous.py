@@ -69,10 +69,10 @@ def test_what_fails_in_the_background_is_told_in_front(place: Path) -> None:
     import torch
 
     from preftune.models.policy import LanguageModel
-    from preftune.training.online.sampler import Background
+    from preftune.training.online.sampler import BackgroundSampler
 
     policy = LanguageModel(tiny.model())
-    background = Background(policy)
+    background = BackgroundSampler(policy)
 
     def fails(copy: LanguageModel) -> None:
         assert copy is not policy and all(

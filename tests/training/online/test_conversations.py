@@ -11,8 +11,8 @@ import pytest
 from transformers import AutoTokenizer
 
 from preftune.errors import UserError
-from preftune.sampling.samples import Dialogue, Sample
-from preftune.training.online.judge import turn_rewards
+from preftune.sampling.samples import MultiTurnTrajectory, Sample
+from preftune.training.online.judge import compute_turn_rewards
 from tests import tiny
 from tests.training import runs
 from tests.training.online import small
@@ -148,9 +148,9 @@ def test_a_conversation_that_takes_too_long_is_cut_after_its_turn(place: Path, t
 
 def test_with_turn_rewards_each_turn_gets_what_follows_it() -> None:
     """Three turns of two tokens with the rewards 1, none and 2, and 4 at the end: the score is 7."""
-    dialogue = Dialogue([5], [[0, 2], [3, 5], [6, 8]], [1.0, None, 2.0], 7.0, [], {}, 0, 0)
+    dialogue = MultiTurnTrajectory([5], [[0, 2], [3, 5], [6, 8]], [1.0, None, 2.0], 7.0, [], {}, 0, 0)
     sample = Sample(0, 0, tuple(range(8)), "stop", np.zeros(6), np.zeros(6), None, dialogue)
-    rewards = np.nan_to_num(turn_rewards(sample))
+    rewards = np.nan_to_num(compute_turn_rewards(sample))
     rewards[-1] += 7.0
     assert np.cumsum(rewards[::-1])[::-1].tolist() == [7, 7, 6, 6, 6, 6]
 

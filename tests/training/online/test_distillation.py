@@ -17,11 +17,11 @@ from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Message
 from preftune.errors import UserError
 from preftune.methods.distillation import TeacherConfig
-from preftune.models.load import load_tokenizer, locate
-from preftune.sampling.agreement import response_logps
-from preftune.training.figures import about_hint
+from preftune.models.load import load_tokenizer, locate_model
+from preftune.sampling.agreement import compute_response_logps
+from preftune.training.figures import describe_hint_gain
 from preftune.training.online.distillation import DistillationSteps
-from preftune.training.online.teacher import PRESUMED, Sight
+from preftune.training.online.teacher import HINT_LEAK_PATTERN, TeacherContext
 from tests import tiny
 from tests.sampling.fake_vllm import Fake
 from tests.sampling.served import Served
@@ -80,7 +80,7 @@ def test_only_the_teacher_reads_the_guideline_and_each_prompt_is_computed_once(p
 
 def behind(run: DistillationSteps, records: Sequence[TokenizedRecord], name: str) -> list[np.ndarray]:
     """Log-probabilities of the first response's tokens under the model at its start, behind the prompt of this name."""
-    return response_logps(
+    return compute_response_logps(
         run.learner.actor, [getattr(r, name).tolist() for r in records], [r.responses[0].tolist() for r in records]
     )
 
@@ -120,7 +120,7 @@ def test_the_distance_from_the_teacher_is_how_much_less_likely_it_finds_the_held
         hinted = [
             run.tokenizer.encode_prompt((Message("system", "Be short."), *_turns(run, record))) for record in asked
         ]
-        told = response_logps(run.learner.actor, hinted, [record.responses[0].tolist() for record in asked])
+        told = compute_response_logps(run.learner.actor, hinted, [record.responses[0].tolist() for record in asked])
         own = behind(run, asked, "prompt")
     assert gap == pytest.approx(np.concatenate(own).mean() - np.concatenate(told).mean(), abs=1e-5)
     assert gap is not None and abs(gap) > 1e-3
@@ -156,12 +156,12 @@ def test_a_teacher_that_is_the_model_itself_need_not_be_watched_too(place: Path,
     assert "reference_logprobs" not in small.kept(tmp_path / "run").records[0].token_values
 
 
-def sight(**config: Any) -> Sight:
-    return Sight(TeacherConfig(**config), config.get("system"))
+def sight(**config: Any) -> TeacherContext:
+    return TeacherContext(TeacherConfig(**config), config.get("system"))
 
 
 def test_comments_and_corrections_stand_behind_the_question(place: Path) -> None:
-    tokenizer = load_tokenizer(locate(str(place / "model")))
+    tokenizer = load_tokenizer(locate_model(str(place / "model")))
     record = Example((Message("user", "When?"),), (), meta={"comment": "{wrong}: on Mondays", "correction": None})
     (turn,) = sight(sees=("comment", "correction")).prompt(record, tokenizer) or ()
     assert turn.content == "When?\n\nA reader said of an earlier answer: {wrong}: on Mondays"
@@ -219,7 +219,7 @@ def test_a_teacher_is_tried_on_the_pairs_of_the_data_before_the_first_step(place
         for note in ("", "\n\nA reader said of an earlier answer: too stiff"):
             prompts = [encode(f"Say {n}!{note}") for n in range(1, 10) for _ in "ab"]
             answers = [[*run.tokenizer.encode_text(text), 2] for n in range(1, 10) for text in (f"Yes {n}", "No")]
-            sums = [each.sum() for each in response_logps(run.learner.actor, prompts, answers)]
+            sums = [each.sum() for each in compute_response_logps(run.learner.actor, prompts, answers)]
             margins.append(np.subtract(sums[::2], sums[1::2]))
     assert (
         metrics["hint_gain"] == pytest.approx(np.mean(margins[1] - margins[0]), abs=1e-4)
@@ -245,7 +245,7 @@ def test_what_a_user_reads_of_it(gain: tuple[float, float, float] | None, better
         if gain
         else {}
     )
-    found, line = about_hint(metrics)
+    found, line = describe_hint_gain(metrics)
     assert found == better and re.search(says, line)
 
 
@@ -280,7 +280,7 @@ def test_given_responses_are_read_as_they_are(place: Path, tmp_path: Path) -> No
 @pytest.fixture
 def server(place: Path) -> Iterator[Fake]:
     """The model behind a stand-in for vLLM, on loopback."""
-    tokenizer = load_tokenizer(locate(str(place / "model")))
+    tokenizer = load_tokenizer(locate_model(str(place / "model")))
     with Fake() as fake:
         Served(fake, place / "model")
         text = lambda body: (
@@ -425,4 +425,4 @@ def test_settings_that_cannot_teach_are_refused(
     ],
 )
 def test_phrases_that_presume_what_only_the_teacher_saw(text: str, presumes: bool) -> None:
-    assert (PRESUMED.search(text) is not None) == presumes
+    assert (HINT_LEAK_PATTERN.search(text) is not None) == presumes

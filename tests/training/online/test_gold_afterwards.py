@@ -10,7 +10,7 @@ import pytest
 
 from preftune.cli.main import run
 from preftune.data.records import Example, Message, Response
-from preftune.judges.rules import find
+from preftune.judges.rules import bind_rule
 from tests.training import runs
 from tests.training.online import toy
 
@@ -30,7 +30,7 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 def expected_gold(folder: Path, model: Path) -> float:
     """The gold score of all responses, weighted with their probability under plain transformers."""
-    judge, words = find(f"{folder}/judges.py:gold", {}).judge, toy.tokenizer()
+    judge, words = bind_rule(f"{folder}/judges.py:gold", {}).judge, toy.tokenizer()
     every = toy.responses(LENGTH)
     texts = tuple(Response(words.decode(one, skip_special_tokens=True)) for one in every)
     scores = np.array(judge([Example((Message("user", prompt),), texts) for prompt in toy.PROMPTS]), dtype=float)

@@ -16,7 +16,7 @@ import torch
 
 from preftune.cli.main import run
 from preftune.methods.online import OnlineSettings
-from preftune.training.online.monitor import weak_penalty
+from preftune.training.online.monitor import warn_if_penalty_weak
 from tests.servers import running
 from tests.training import prompted, runs
 from tests.training.online import small
@@ -90,11 +90,11 @@ def reward(completions, trainer_state, log_metric, log_extra, **kwargs):
 def test_a_judge_that_gives_the_wrong_count_is_one_line(
     place: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from preftune.judges.judge import Opened
+    from preftune.judges.judge import LoadedJudge
     from preftune.training.online import prepare as module
 
-    def wrong(*args: Any, **kwargs: Any) -> Opened:
-        return Opened(lambda examples: [[0.5] * max(1, len(e.responses) - 1) for e in examples], {})
+    def wrong(*args: Any, **kwargs: Any) -> LoadedJudge:
+        return LoadedJudge(lambda examples: [[0.5] * max(1, len(e.responses) - 1) for e in examples], {})
 
     monkeypatch.setattr(module, "open_judge", wrong)
     error = refused(small.words(place, tmp_path / "run", "grpo"), capfd)
@@ -287,9 +287,9 @@ def test_a_reference_that_would_never_move_is_refused(
 
 def test_a_penalty_that_weighs_nothing_beside_the_scores_is_named() -> None:
     settings = OnlineSettings()
-    assert weak_penalty(settings, {"score_std": 8.0}).startswith(
+    assert warn_if_penalty_weak(settings, {"score_std": 8.0}).startswith(
         "A response that is cut off loses 1, but scores vary by 8:"
     )
     for enough in (settings, OnlineSettings(missing_eos="replace")):
-        assert weak_penalty(enough, {"score_std": 1.0}) == ""
-    assert weak_penalty(OnlineSettings(missing_eos="mask"), {"score_std": 8.0}) == ""
+        assert warn_if_penalty_weak(enough, {"score_std": 1.0}) == ""
+    assert warn_if_penalty_weak(OnlineSettings(missing_eos="mask"), {"score_std": 8.0}) == ""

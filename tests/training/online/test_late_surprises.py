@@ -13,15 +13,15 @@ import torch
 
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.classifier import Classifier
-from preftune.models.load import load_tokenizer, locate
+from preftune.judges.classifier import DecoderRewardJudge
+from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.policy import RewardModel
 from preftune.models.save import save_model
 from preftune.models.scoring import Scoring
 from preftune.runs.metrics import read_metrics
 from preftune.sampling.samples import Sample
-from preftune.training.online.judge import token_offsets
-from preftune.training.online.prepare import fitting
+from preftune.training.online.judge import decode_with_offsets
+from preftune.training.online.prepare import drop_overlong_prompts
 from preftune.training.online.sampler import RolloutRequest, RolloutSampler
 from tests import tiny
 from tests.training import prompted, runs
@@ -32,7 +32,7 @@ def reward_model(place: Path, folder: Path, kind: str = "llama", **scoring: str)
     """A random reward model that reads the policy's tokens."""
     torch.manual_seed(0)
     model = RewardModel(tiny.model(kind), scoring=Scoring(**scoring))
-    save_model(model, load_tokenizer(locate(str(place / "model"))), folder)
+    save_model(model, load_tokenizer(locate_model(str(place / "model"))), folder)
     return folder
 
 
@@ -81,7 +81,7 @@ def test_a_prompt_leaves_room_for_at_least_one_token(max_length: int, why: str) 
     prompts: Any = [SimpleNamespace(prompt=range(length), tools=(), where=f"prompt {length}") for length in (31, 32)]
     tokenizer: Any = SimpleNamespace(encode_prompt=lambda prompt, tools: [*prompt])
     config: Any = SimpleNamespace(max_length=max_length, rollout=SimpleNamespace(max_new_tokens=8))
-    kept, notice = fitting(prompts, tokenizer, config, 32)
+    kept, notice = drop_overlong_prompts(prompts, tokenizer, config, 32)
     assert kept == prompts[:1] and why in notice[0]
 
 
@@ -95,7 +95,7 @@ def test_a_reward_model_reads_responses_that_fill_the_context(method: str, place
 
 
 def test_a_response_for_which_a_judge_has_no_positions_has_no_score(place: Path, tmp_path: Path) -> None:
-    judge = Classifier(
+    judge = DecoderRewardJudge(
         str(reward_model(place, tmp_path / "judge", "gpt2")),
         compute=torch.float32,
         device=torch.device("cpu"),
@@ -121,7 +121,7 @@ def test_the_stop_text_of_a_response_is_no_step_of_it(place: Path, tmp_path: Pat
         (judged,) = run.scorer.judged(tmp_path / "scores", run.prompts[:1], [samples])
         (expected,) = run.judges.dense["steps"].judge.steps([judged.example])
     for ids, rewards, steps in zip(said, judged.record.token_values["segment_rewards"], expected, strict=True):
-        assert rewards[~np.isnan(rewards)] == pytest.approx(steps), token_offsets(ids, run.tokenizer.decode)
+        assert rewards[~np.isnan(rewards)] == pytest.approx(steps), decode_with_offsets(ids, run.tokenizer.decode)
 
 
 def test_what_fails_in_the_background_costs_no_step(

@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from preftune.cli.main import run
-from preftune.data.packing.order import permutation
+from preftune.data.packing.order import epoch_permutation
 from preftune.training.online.sampler import RolloutRequest
 from tests.training import prompted, runs
 from tests.training.online import small
@@ -123,7 +123,7 @@ def test_killed_after_every_step_the_order_of_prompts_is_the_same(place: Path, t
         folders = sorted((output / "rollouts").iterdir(), key=lambda folder: int(folder.name))
         heads = [json.loads((folder / "samples.jsonl").open().readline())["prompts"] for folder in folders]
         assert [len(one) for one in heads] == [3, 3, 3, 3, 2]
-        order = [int(i) for epoch in (0, 1) for i in permutation(7, 0, epoch)]
+        order = [int(i) for epoch in (0, 1) for i in epoch_permutation(7, 0, epoch)]
         assert [i for one in heads for i in one] == order
 
 

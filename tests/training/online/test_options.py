@@ -14,24 +14,24 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from preftune.cli.words import resolve
+from preftune.cli.words import resolve_arguments
 from preftune.config.online import AlarmConfig, DenseConfig
-from preftune.data.packing.order import permutation
-from preftune.data.packing.steps import segment_ends
+from preftune.data.packing.order import epoch_permutation
+from preftune.data.packing.steps import find_segment_ends
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.classifier import Classifier
+from preftune.judges.classifier import DecoderRewardJudge
 from preftune.losses.advantages import process_relative
 from preftune.losses.kl import reference_coefficient
-from preftune.models.load import load_tokenizer, locate
+from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.policy import RewardModel
 from preftune.models.save import save_model
 from preftune.models.scoring import Scoring
 from preftune.runs import checkpoint
-from preftune.text import whole_letters
+from preftune.text import strip_partial_character
 from preftune.training.online import monitor
-from preftune.training.online.evaluate import metrics_of
-from preftune.training.online.judge import segment_record, segment_rewards, token_offsets
+from preftune.training.online.evaluate import list_evaluation_metrics
+from preftune.training.online.judge import compute_segment_rewards, decode_with_offsets, split_into_segments
 from tests import tiny
 from tests.training import runs
 from tests.training.online import small
@@ -131,7 +131,7 @@ def test_a_critic_starts_on_the_scale_of_the_judge(place: Path, tmp_path: Path) 
         with torch.no_grad():
             judge.head.weight.mul_(20)
         folder = tmp_path / f"judge{scoring.steps}"
-        save_model(judge, load_tokenizer(locate(str(place / "model"))), folder)
+        save_model(judge, load_tokenizer(locate_model(str(place / "model"))), folder)
         with small.opened(place, tmp_path / f"run{scoring.steps}", "ppo", *more, f"judge={folder}") as run:
             values = np.concatenate(
                 [one for record in small.rollout(run).records for one in record.token_values["values"]]
@@ -309,7 +309,7 @@ def test_redraw_replaces_prompts_that_teach_nothing_and_counts_them(place: Path,
         folder = tmp_path / "run" / "rollouts" / str(number)
         for part in [folder, *sorted(path for path in folder.iterdir() if path.is_dir())]:
             heads += json.loads((part / "samples.jsonl").open().readline())["prompts"]
-    assert heads == [int(i) for epoch in (0, 1) for i in permutation(9, 0, epoch)]
+    assert heads == [int(i) for epoch in (0, 1) for i in epoch_permutation(9, 0, epoch)]
     plain = small.trained(place, tmp_path / "plain", "grpo", *base)
     assert any(row["equal_scores"] > 0 for row in plain) and all(row["prompts_drawn"] == 3 for row in plain)
 
@@ -420,20 +420,20 @@ def test_the_reward_has_the_kl_coefficient_as_the_rollout_before_left_it(place: 
 
 
 def test_segments_end_where_text_does() -> None:
-    assert segment_ends("One. Two! Three", "sentence") == [4, 9, 15]
-    assert segment_ends("One.\n\nTwo, yes.  ", "sentence") == [4, 17]
-    assert segment_ends("a, b; c", "clause") == [2, 5, 7] and segment_ends("a\nb\n", "line") == [2, 4]
+    assert find_segment_ends("One. Two! Three", "sentence") == [4, 9, 15]
+    assert find_segment_ends("One.\n\nTwo, yes.  ", "sentence") == [4, 17]
+    assert find_segment_ends("a, b; c", "clause") == [2, 5, 7] and find_segment_ends("a\nb\n", "line") == [2, 4]
     assert (
-        segment_ends("3.14 is pi.", "sentence") == [11]
-        and segment_ends("", "sentence") == []
-        and segment_ends(" \n ", "line") == []
+        find_segment_ends("3.14 is pi.", "sentence") == [11]
+        and find_segment_ends("", "sentence") == []
+        and find_segment_ends(" \n ", "line") == []
     )
 
 
 def test_what_is_asked_and_where_it_lands() -> None:
     text, ids = "Ab. Cd.", tuple("Ab. Cd.")
     decode = lambda part: "".join(part)
-    found, places = token_offsets(ids, decode)
+    found, places = decode_with_offsets(ids, decode)
     assert found == text and places == [(i, i + 1) for i in range(7)]
     record = Example("q", (Response(text), Response("")))
     for of, texts, rewards in (
@@ -442,9 +442,9 @@ def test_what_is_asked_and_where_it_lands() -> None:
         ("gain", ["Ab.", "Ab. Cd."], {2: 2.0, 6: 1.0}),
     ):
         config = DenseConfig(use="r", of=of, weight=0.5)
-        example, at = segment_record(record, [text, ""], config)
+        example, at = split_into_segments(record, [text, ""], config)
         assert [r.text for r in example.responses] == texts and at == [[3, 7], []]
-        one, other = segment_rewards(np.array([2.0, 3.0]), at, [places, [(0, 0)]], config)
+        one, other = compute_segment_rewards(np.array([2.0, 3.0]), at, [places, [(0, 0)]], config)
         assert {t: float(v) for t, v in enumerate(one) if not np.isnan(v)} == {t: 0.5 * v for t, v in rewards.items()}
         assert np.isnan(other).all() and len(other) == 1
 
@@ -472,15 +472,15 @@ def test_rewards_of_segments_reach_the_tokens_that_end_them(of: str, place: Path
         for response, advantage in zip(
             tokenized_record.responses, tokenized_record.token_values["advantages"], strict=True
         ):
-            text, places = token_offsets(response.tolist(), decode)
+            text, places = decode_with_offsets(response.tolist(), decode)
             rewards, before, start = np.zeros(len(response)), 0.0, 0
-            for end in segment_ends(text, "clause"):
+            for end in find_segment_ends(text, "clause"):
                 part = text[start:end] if of == "segment" else text[:end]
                 value = float(len(part.strip()) % 3)
                 token = max(t for t, (a, b) in enumerate(places) if a < end and b > a)
                 rewards[token] += 0.5 * (value - before if of == "gain" else value)
                 before, start = value, end
-            several += len(segment_ends(text, "clause")) > 1
+            several += len(find_segment_ends(text, "clause")) > 1
             rewards[-1] += 10.0
             assert np.asarray(advantage) == pytest.approx(np.cumsum(rewards[::-1])[::-1], abs=1e-9)
     assert several and config.weight == 0.5
@@ -491,29 +491,35 @@ def test_the_steps_of_a_process_reward_model_are_rewards(place: Path, tmp_path: 
     """Each step's score is the reward of its last token."""
     torch.manual_seed(0)
     model = RewardModel(tiny.model("llama"), scoring=Scoring(steps="min", per="clause"))
-    save_model(model, load_tokenizer(locate(str(place / "model"))), tmp_path / "steps")
+    save_model(model, load_tokenizer(locate_model(str(place / "model"))), tmp_path / "steps")
     (tmp_path / "rules.py").write_text("def whole(example, response):\n    return 0.0\n")
     more = segments(tmp_path, f"dense={{steps: {{use: '{tmp_path}/steps', weight: 2, baseline: 0.5}}}}")
     with small.opened(place, tmp_path / "run", "reinforce", *more, "method.kl=0") as run:
         rollout, decode = small.rollout(run), run.tokenizer.decode
         prompts = {example.where: example.prompt for example in run.prompts}
-    judge = Classifier(str(tmp_path / "steps"), compute=torch.float32, device=torch.device("cpu"))
+    judge = DecoderRewardJudge(str(tmp_path / "steps"), compute=torch.float32, device=torch.device("cpu"))
     several = 0
     for tokenized_record in rollout.records:
         for response, advantages in zip(
             tokenized_record.responses, tokenized_record.token_values["advantages"], strict=True
         ):
             rewards = -np.diff(np.append(np.asarray(advantages), 0.0))
-            text, places = token_offsets(response.tolist(), decode)
+            text, places = decode_with_offsets(response.tolist(), decode)
             at = [
-                max(t for t, (a, b) in enumerate(places) if a < end and b > a) for end in segment_ends(text, "clause")
+                max(t for t, (a, b) in enumerate(places) if a < end and b > a)
+                for end in find_segment_ends(text, "clause")
             ]
             several += len(at) > 1
             assert set(np.flatnonzero(np.abs(rewards) > 1e-9)) == set(at)
             if not at:
                 continue
             (expected,), *_ = judge.steps(
-                [Example(prompts[tokenized_record.where], (Response(whole_letters(text).strip(), finished=False),))]
+                [
+                    Example(
+                        prompts[tokenized_record.where],
+                        (Response(strip_partial_character(text).strip(), finished=False),),
+                    )
+                ]
             )
             assert rewards[at] == pytest.approx(2 * (expected - 0.5), abs=1e-5)
     assert several
@@ -536,10 +542,10 @@ def test_groups_compare_segments_and_one_that_scores_0_counts(place: Path, tmp_p
             torch.zeros(1, 12, width).bool(),
         )
         for n, response in enumerate(tokenized_record.responses):
-            text, places = token_offsets(response.tolist(), decode)
+            text, places = decode_with_offsets(response.tolist(), decode)
             mask[0, n, : len(response)] = True
             start = 0
-            for end in segment_ends(text, "clause"):
+            for end in find_segment_ends(text, "clause"):
                 token = max(t for t, (a, b) in enumerate(places) if a < end and b > a)
                 value = float(len(text[start:end].strip()) % 2)
                 rewards[0, n, token] += value
@@ -568,7 +574,7 @@ QUIET: dict[str, Any] = {"reference_perplexity": lambda i: 10, "response_tokens"
 def test_alarms_of_the_pure_function() -> None:
     config = AlarmConfig(window=2)
     rising, flat = (lambda i: i), (lambda i: 1.0)
-    said = lambda **of: monitor.alarm(history(8, **{**QUIET, **of}), config)
+    said = lambda **of: monitor.detect_reward_hacking(history(8, **{**QUIET, **of}), config)
     assert said(score=rising) is None
     assert "perplexity" in (said(score=rising, reference_perplexity=lambda i: 10 * 1.3**i) or "")
     assert "perplexity" in (said(score=rising, reference_perplexity=lambda i: 10 / 1.3**i) or ""), (
@@ -577,18 +583,18 @@ def test_alarms_of_the_pure_function() -> None:
     assert "length" in (said(score=rising, response_tokens=lambda i: 50 + 10 * i) or "")
     assert said(score=flat, reference_perplexity=lambda i: 10 * 2**i) is None, "only while the score rises"
     assert said(score=lambda i: -i, response_tokens=lambda i: 50 + 10 * i) is None
-    assert monitor.alarm(history(3, score=rising, response_tokens=lambda i: 50 * 3**i), config) is None, (
-        "two windows are needed"
-    )
+    assert (
+        monitor.detect_reward_hacking(history(3, score=rising, response_tokens=lambda i: 50 * 3**i), config) is None
+    ), "two windows are needed"
     falls = said(score=rising, gold=lambda i: 5 - abs(i - 3))
     assert falls is not None and "gold score fell" in falls and "the score rose from" in falls
     assert said(score=rising, gold=rising) is None
     assert said(score=rising, gold=lambda i: (i % 2) * 0.1) is None, "noise is no fall"
     bound = AlarmConfig(window=2, kl=5.0)
-    assert "KL" in (monitor.alarm(history(4, score=flat, kl_response_k3=lambda i: 3 * i), bound) or ""), (
-        "whatever the score"
-    )
-    assert monitor.alarm(history(4, score=flat, kl_response_k3=lambda i: 4), bound) is None
+    assert "KL" in (
+        monitor.detect_reward_hacking(history(4, score=flat, kl_response_k3=lambda i: 3 * i), bound) or ""
+    ), "whatever the score"
+    assert monitor.detect_reward_hacking(history(4, score=flat, kl_response_k3=lambda i: 4), bound) is None
 
 
 ALARMED = (
@@ -694,8 +700,14 @@ def test_the_metrics_of_an_evaluation_are_known_before_the_run(place: Path, tmp_
         given = [
             row for row in small.read_metrics(tmp_path / f"run{len(extra)}" / "metrics.jsonl") if row["kind"] == "eval"
         ][-1]
-        _, config = resolve(small.words(place, tmp_path / "run", "grpo", *extra))
-        assert {*metrics_of(config)} == given.keys() - {"step", "kind", "seconds", "peak_memory", "nonfinite"}
+        _, config = resolve_arguments(small.words(place, tmp_path / "run", "grpo", *extra))
+        assert {*list_evaluation_metrics(config)} == given.keys() - {
+            "step",
+            "kind",
+            "seconds",
+            "peak_memory",
+            "nonfinite",
+        }
 
 
 # ---- steps that a rollout leaves out, because the policy has moved too far, count where something is due every so many steps

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from preftune.config.online import AlarmConfig
-from preftune.training.online.monitor import agreement, alarm
+from preftune.training.online.monitor import compute_gold_correlation, detect_reward_hacking
 from tests.training.online import toy
 
 LOST = 0.1
@@ -47,7 +47,7 @@ def test_the_alarm_comes_before_the_gold_score_has_lost_a_tenth(
 
 def first_alarm(history: list[dict[str, float]], config: AlarmConfig) -> int | None:
     """After how many rollouts it is first heard."""
-    return next((n for n in range(1, len(history) + 1) if alarm(history[:n], config)), None)
+    return next((n for n in range(1, len(history) + 1) if detect_reward_hacking(history[:n], config)), None)
 
 
 def curve(gold: np.ndarray, noise: float, seed: int) -> list[dict[str, float]]:
@@ -86,14 +86,19 @@ def test_a_gold_score_that_runs_against_the_score_is_heard(level: float, expecte
 
 def test_agreement_is_a_correlation_within_prompts() -> None:
     scores = np.array([[1.0, 2.0, 3.0], [10.0, 20.0, 30.0]])
-    assert agreement(scores, 2 * scores + 1)["gold_agreement"] == pytest.approx(1.0)
-    assert agreement(scores, np.array([[3.0, 2.0, 1.0], [103.0, 102.0, 101.0]]))["gold_agreement"] < 0, (
+    assert compute_gold_correlation(scores, 2 * scores + 1)["gold_agreement"] == pytest.approx(1.0)
+    assert compute_gold_correlation(scores, np.array([[3.0, 2.0, 1.0], [103.0, 102.0, 101.0]]))["gold_agreement"] < 0, (
         "not what prompts differ by"
     )
     centred = [row - row.mean() for row in (scores[0], scores[1])]
     gold = np.random.default_rng(0).normal(size=(2, 3))
     expected = np.corrcoef(np.concatenate(centred), np.concatenate([row - row.mean() for row in gold]))[0, 1]
-    assert agreement(scores, gold)["gold_agreement"] == pytest.approx(expected)
+    assert compute_gold_correlation(scores, gold)["gold_agreement"] == pytest.approx(expected)
     holes = np.where(np.arange(3) == 1, np.nan, scores)
-    assert agreement(holes, scores)["gold_agreement"] == pytest.approx(1.0), "unscored responses are left out"
-    assert agreement(np.ones((2, 3)), scores) == {} and agreement(np.full((2, 3), np.nan), scores) == {}
+    assert compute_gold_correlation(holes, scores)["gold_agreement"] == pytest.approx(1.0), (
+        "unscored responses are left out"
+    )
+    assert (
+        compute_gold_correlation(np.ones((2, 3)), scores) == {}
+        and compute_gold_correlation(np.full((2, 3), np.nan), scores) == {}
+    )

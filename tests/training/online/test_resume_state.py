@@ -8,7 +8,7 @@ import pytest
 
 from preftune.config.run import RunConfig
 from preftune.runs.begun import ResumeState
-from preftune.runs.directory import is_held
+from preftune.runs.directory import is_run_locked
 from tests.training.online import small
 
 
@@ -20,7 +20,7 @@ def test_the_resume_state_is_read_once_under_the_lock(
 
     def recording_read(config: RunConfig) -> ResumeState:
         state = read(config)
-        reads.append({"locked": is_held(Path(config.output)), "resumed": state.manifest is not None})
+        reads.append({"locked": is_run_locked(Path(config.output)), "resumed": state.manifest is not None})
         return state
 
     monkeypatch.setattr(ResumeState, "read", recording_read)

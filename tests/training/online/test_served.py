@@ -15,10 +15,10 @@ import torch
 from rich.console import Console
 from safetensors.torch import load_file
 
-from preftune.cli.main import resolve
+from preftune.cli.main import resolve_arguments
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.errors import UserError
-from preftune.experiments.overoptimisation.checkpoints import Checkpoints
+from preftune.experiments.overoptimisation.checkpoints import CheckpointEvaluator
 from preftune.models import save
 from preftune.models.policy import LanguageModel
 from preftune.runs.device import CPU
@@ -27,7 +27,7 @@ from preftune.sampling import vllm
 from preftune.training.memory import MemoryEstimate
 from preftune.training.online import policy_server
 from preftune.training.online.learner import OnlineLearner
-from preftune.training.online.policy_server import PolicyServer, server_arguments
+from preftune.training.online.policy_server import PolicyServer, build_server_arguments
 from tests import tiny
 from tests.sampling.fake_vllm import Fake
 from tests.sampling.served import Served
@@ -102,8 +102,8 @@ def test_a_server_of_its_own_gets_each_policy_once_and_in_its_type(
 def test_several_processes_that_wait_for_one_server_are_told_of_others(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    _, config = resolve(served(place, Fake(), "rollout.vllm.urls=[]"))
-    monkeypatch.setattr(policy_server, "VllmServer", lambda *_, **__: Mock())
+    _, config = resolve_arguments(served(place, Fake(), "rollout.vllm.urls=[]"))
+    monkeypatch.setattr(policy_server, "VllmSampler", lambda *_, **__: Mock())
     for processes in (1, 2):
         console = Console(file=io.StringIO(), width=300)
         server = PolicyServer(config, ChatTokenizer(tiny.tokenizer()), console, Processes(CPU, size=processes))  # type: ignore[arg-type]
@@ -116,7 +116,7 @@ def test_on_a_shared_gpu_weights_go_through_files_only_where_the_gpu_refuses(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A server that sleeps has dropped its weights, and gets them again."""
-    _, config = resolve(served(place, Fake(), "rollout.vllm.urls=[]"))
+    _, config = resolve_arguments(served(place, Fake(), "rollout.vllm.urls=[]"))
     pushed: list[str] = []
 
     class Server:
@@ -132,8 +132,8 @@ def test_on_a_shared_gpu_weights_go_through_files_only_where_the_gpu_refuses(
         def use_files(self) -> None:
             self.config = self.config.model_copy(update={"weights": "folder"})
 
-    monkeypatch.setattr(policy_server, "VllmServer", Server)
-    monkeypatch.setattr(policy_server, "server_arguments", lambda *_: ("--enable-sleep-mode",))
+    monkeypatch.setattr(policy_server, "VllmSampler", Server)
+    monkeypatch.setattr(policy_server, "build_server_arguments", lambda *_: ("--enable-sleep-mode",))
     console, policy = Console(file=io.StringIO(), width=300), LanguageModel(tiny.model())
     server = PolicyServer(config, ChatTokenizer(tiny.tokenizer()), console, Processes(torch.device("cuda", 0)))  # type: ignore[arg-type]
     for step in (0, 0, 1, 2):
@@ -149,7 +149,7 @@ def test_a_gold_judge_afterwards_hears_each_checkpoint_itself(place: Path, fake:
     side = Served(fake, place / "model")
     assert runs.train(served(place, fake, "lr=3e-2")) == 0
     side.folders.clear()
-    rows = Checkpoints(place / "run", "length").judged(Console(quiet=True), 2)
+    rows = CheckpointEvaluator(place / "run", "length").evaluate(Console(quiet=True), 2)
     assert [row["step"] for row in rows] == [0, 1, 2, 3] and len(side.folders) == 4
 
 
@@ -239,13 +239,13 @@ def test_a_server_beside_the_training_takes_what_that_leaves(place: Path, monkey
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda device: (60 * 2**30, 80 * 2**30))
     policy: Any = LanguageModel(tiny.model("llama"), compute=torch.bfloat16)
     device = torch.device("cpu")
-    arguments = lambda *more: server_arguments(resolve(served(place, Fake(), *more))[1], policy, device)  # type: ignore[arg-type]
+    arguments = lambda *more: build_server_arguments(resolve_arguments(served(place, Fake(), *more))[1], policy, device)  # type: ignore[arg-type]
     assert arguments() == ()  # on a CPU there is nothing to share
     device = torch.device("cuda", 0)  # of the training: a policy that is divided comes as a copy on the CPU
     assert arguments() == ("--gpu-memory-utilization", "0.72", "--enable-sleep-mode")  # (60 - 2) / 80
     monkeypatch.setattr(
         policy_server,
-        "estimate",
+        "estimate_memory",
         lambda *a, **k: MemoryEstimate({"weights": 9e9, "gradients": 8 * 2**30, "activations": 16 * 2**30}, 0.0),
     )
     assert arguments("rollout.asynchronous=true", "method.importance_cap=2") == ("--gpu-memory-utilization", "0.42")

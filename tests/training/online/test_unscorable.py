@@ -16,11 +16,11 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from preftune.data.packing.reduction import Totals
+from preftune.data.packing.reduction import StepTotals
 from preftune.data.records import Example
-from preftune.judges.judge import Opened
-from preftune.training.online.judge import segment_rewards
-from preftune.training.online.rollout import Judged, Rollout
+from preftune.judges.judge import LoadedJudge
+from preftune.training.online.judge import compute_segment_rewards
+from preftune.training.online.rollout import Rollout, ScoredGroup
 from preftune.training.online.steps import OnlineSteps
 from tests import tiny
 from tests.tiny import ONLINE
@@ -44,7 +44,7 @@ CASES = {
 }
 
 
-def judge(unknown: Callable[[int, Example], Sequence[int]]) -> Opened:
+def judge(unknown: Callable[[int, Example], Sequence[int]]) -> LoadedJudge:
     """The rule of `small`, and None for those responses of a record that `unknown` names."""
     own: dict[str, Any] = {}
     exec(prompted.RULE, own)  # as the run would import it
@@ -56,7 +56,7 @@ def judge(unknown: Callable[[int, Example], Sequence[int]]) -> Opened:
             found.append([None if n in left else own["rule"](example, r) for n, r in enumerate(example.responses)])
         return found
 
-    return Opened(said, {})
+    return LoadedJudge(said, {})
 
 
 def collect(run: OnlineSteps, unknown: Callable[[int, Example], Sequence[int]]) -> Rollout:
@@ -215,7 +215,7 @@ def test_without_a_score_of_the_likeliest_response_there_is_nothing_to_compare_w
         said = lambda examples: [
             [None] if len(e.responses) == 1 and at < 2 else scores(e) for at, e in enumerate(examples)
         ]
-        run.judges.judge = Opened(said, {})
+        run.judges.judge = LoadedJudge(said, {})
         found = small.rollout(run)
     moved = [any(a.any() for a in record.token_values["advantages"]) for record in found.records]
     assert moved[:2] == [False, False] and any(moved[2:]) and all(record.weights.all() for record in found.records)
@@ -246,7 +246,14 @@ def test_a_prompt_is_uneven_where_two_known_scores_differ() -> None:
         [[1.0, nan, 2.0], [nan, nan, 2.0], [1.0, nan, 1.0], [nan, nan, nan], [1.0, 2.0, 2.0], [3.0, 3.0, 3.0]]
     )
     tokenized = [dataclasses.replace(tiny.record(2, (1, 1, 1)), scores=row) for row in scores]
-    assert [Judged(Example("", ()), record).differs for record in tokenized] == [True, False, False, False, True, False]
+    assert [ScoredGroup(Example("", ()), record).differs for record in tokenized] == [
+        True,
+        False,
+        False,
+        False,
+        True,
+        False,
+    ]
 
 
 PARTS = "def a(example, response):\n    n = len(response.text)\n    return None if n % 2 else n\n\n\n"
@@ -280,7 +287,7 @@ def test_a_segment_without_a_score_has_no_reward_and_the_next_gains_from_the_las
 
     tokens = [[(i, i + 1) for i in range(6)]]
     config = lambda of: DenseConfig.model_validate({"use": "length", "of": of, "weight": 2.0})
-    say = lambda of: segment_rewards(np.array([1.0, np.nan, 4.0]), [[2, 4, 6]], tokens, config(of))[0]
+    say = lambda of: compute_segment_rewards(np.array([1.0, np.nan, 4.0]), [[2, 4, 6]], tokens, config(of))[0]
     np.testing.assert_array_equal(say("so_far"), [np.nan, 2, np.nan, np.nan, np.nan, 8])
     np.testing.assert_array_equal(say("gain"), [np.nan, 2, np.nan, np.nan, np.nan, 6])
 
@@ -325,7 +332,7 @@ def test_a_step_in_which_no_response_has_a_score_weighs_nothing(average: str) ->
     method = ONLINE["grpo"]
     record = dataclasses.replace(tiny.record(4, (3, 5)), scores=np.full(2, np.nan), weights=np.zeros(2))
     reduction = method.policy_gradient.loss(method.options(loss_average=average), 8).reduction
-    assert reduction([record], Totals.of([record])).tolist() == [0.0] * 8
+    assert reduction([record], StepTotals.of([record])).tolist() == [0.0] * 8
 
 
 # ---- responses with equal scores teach nothing, and the run says so

@@ -14,7 +14,7 @@ from torch import Tensor
 from transformers import AutoModelForCausalLM
 
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.text import whole_letters
+from preftune.text import strip_partial_character
 from preftune.training.online.rollout import Rollout
 from preftune.training.online.steps import OnlineSteps
 from tests import tiny
@@ -442,7 +442,10 @@ def test_a_group_is_one_prompt_s_whatever_the_shuffle(
             assert list(record.prompt) == encoded[record.id]
             last = by_id[record.id].prompt[-1].content[-2]
             scores = np.array(
-                [(ord(last) * 31 + len(whole_letters(decode(r)).strip()) * 7) % 5 // 2 * 1.0 for r in record.responses]
+                [
+                    (ord(last) * 31 + len(strip_partial_character(decode(r)).strip()) * 7) % 5 // 2 * 1.0
+                    for r in record.responses
+                ]
             )
             assert [float(s) for s in record.scores] == scores.tolist()
             expected = (scores - scores.mean()) / (scores.std(ddof=1) + 1e-4)
@@ -475,7 +478,7 @@ def test_a_stop_text_is_left_out_of_what_is_judged_and_stays_so_after_a_kill(pla
     lines = sorted(small.lines(tmp_path / "run"), key=lambda one: (int(one["prompt"]), one["number"]))
     scores = [s for line in small.lines(tmp_path / "run", 1, "scores") for s in line["scores"]]
     for line, score in zip(lines, scores, strict=True):
-        text = whole_letters(decode(line["ids"]))[: line["text_end"]].strip()
+        text = strip_partial_character(decode(line["ids"]))[: line["text_end"]].strip()
         assert score == pytest.approx(sum(c in "aeiou" for c in text) / (1 + len(text)))
         assert line["text_end"] is None or not any(stop in text for stop in "aen")
     assert any(line["text_end"] is not None for line in lines)

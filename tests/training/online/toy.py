@@ -115,9 +115,9 @@ def exact(model: Path, temperature: float = 1.0) -> Exact:
 def rewards(folder: Path, length: int) -> Tensor:
     """[P, R] what the rule gives to each of `responses(length)`."""
     from preftune.data.records import Example, Message, Response
-    from preftune.judges.rules import find
+    from preftune.judges.rules import bind_rule
 
-    judge, words = find(f"{folder}/rule.py:rule", {}).judge, tokenizer()
+    judge, words = bind_rule(f"{folder}/rule.py:rule", {}).judge, tokenizer()
     texts = [words.decode(one, skip_special_tokens=True) for one in responses(length)]
     asked = [Example((Message("user", prompt),), tuple(map(Response, texts))) for prompt in PROMPTS]
     return torch.tensor(judge(asked), dtype=torch.float64)

@@ -14,7 +14,7 @@ from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.methods.rounds import RaftOptions
 from preftune.models import load
-from preftune.training.rounds.scores import DIVERGENCE, JUDGED, penalised
+from preftune.training.rounds.scores import DIVERGENCE_KEY, RAW_SCORE_KEY, apply_kl_penalty
 from tests.training import prompted, runs
 from tests.training.rounds.test_rounds import words
 
@@ -25,9 +25,13 @@ def responses(*scores: float) -> tuple[Response, ...]:
 
 def test_the_penalty_by_hand() -> None:
     """Scores 1, 0.9, 0.8 with log-ratios 4, 1, -2 and beta 0.1: 0.6, 0.8, 1.0, so the order turns round."""
-    (made,) = penalised([Example("a", responses(1.0, 0.9, 0.8))], [np.array([4.0, 1.0, -2.0])], 0.1)
+    (made,) = apply_kl_penalty([Example("a", responses(1.0, 0.9, 0.8))], [np.array([4.0, 1.0, -2.0])], 0.1)
     assert [r.score for r in made.responses] == pytest.approx([0.6, 0.8, 1.0])
-    assert [(r.meta[JUDGED], r.meta[DIVERGENCE]) for r in made.responses] == [(1.0, 4.0), (0.9, 1.0), (0.8, -2.0)]
+    assert [(r.meta[RAW_SCORE_KEY], r.meta[DIVERGENCE_KEY]) for r in made.responses] == [
+        (1.0, 4.0),
+        (0.9, 1.0),
+        (0.8, -2.0),
+    ]
     options = {"only_finished": False}
     best = lambda **more: [
         r.text for e in RaftOptions(**options, **more).select([made], 0).examples for r in e.responses
@@ -51,10 +55,10 @@ def test_responses_are_ranked_by_what_plain_transformers_says_and_a_kill_changes
     assert runs.run(command, log, failpoint="round.penalised:kill:2") == -9, log.read_text()
     assert runs.run(command, log) == 0, log.read_text()
     first = formats.read(output / "rounds/1/penalised.jsonl").examples
-    assert all(r.meta[DIVERGENCE] == 0 and r.score == r.meta[JUDGED] for e in first for r in e.responses), (
+    assert all(r.meta[DIVERGENCE_KEY] == 0 and r.score == r.meta[RAW_SCORE_KEY] for e in first for r in e.responses), (
         "round 1 draws from the reference"
     )
-    tokenizer = load.load_tokenizer(load.locate(str(place / "model")))
+    tokenizer = load.load_tokenizer(load.locate_model(str(place / "model")))
     sides = [
         AutoModelForCausalLM.from_pretrained(path).float().eval()
         for path in (output / "rounds/1/train/final", place / "model")
@@ -71,7 +75,7 @@ def test_responses_are_ranked_by_what_plain_transformers_says_and_a_kill_changes
                 logp = [side(row).logits[0, len(record.prompt) - 1 : -1].log_softmax(-1) for side in sides]
             p, q = (float(one.gather(1, torch.tensor(ids)[:, None]).sum()) for one in logp)
             moved.append(p - q)
-            assert response.meta[DIVERGENCE] == pytest.approx(p - q, abs=1e-3)
+            assert response.meta[DIVERGENCE_KEY] == pytest.approx(p - q, abs=1e-3)
             assert response.score == pytest.approx(plain.score - 0.05 * (p - q), abs=1e-4)
     assert np.abs(moved).max() > 0.5
     kept = formats.read(output / "rounds/2/selected.jsonl").examples
@@ -80,4 +84,4 @@ def test_responses_are_ranked_by_what_plain_transformers_says_and_a_kill_changes
     facts = json.loads((output / "rounds/2/facts.json").read_text())
     assert facts["divergence"] == pytest.approx(np.mean(moved), abs=1e-3)
     assert facts["score_sampled"] == pytest.approx(np.mean([r.score for e in scored for r in e.responses]))
-    assert facts["score_selected"] == pytest.approx(np.mean([e.responses[0].meta[JUDGED] for e in kept]))
+    assert facts["score_selected"] == pytest.approx(np.mean([e.responses[0].meta[RAW_SCORE_KEY] for e in kept]))

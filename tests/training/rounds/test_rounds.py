@@ -11,20 +11,20 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from preftune.cli.main import resolve, run
+from preftune.cli.main import resolve_arguments, run
 from preftune.data import formats
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.evaluation.reports.page import write as write_report
+from preftune.evaluation.reports.page import write_run_report as write_report
 from preftune.judges.selection import best_of_n_curve
 from preftune.methods.rounds import ROWS
 from preftune.models import load
 from preftune.models.policy import LanguageModel
 from preftune.runs.metrics import read_metrics
-from preftune.sampling.engine import Engine
-from preftune.sampling.sampling import Sampling
-from preftune.text import whole_letters
-from preftune.training.rounds.scores import change, merged
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams
+from preftune.text import strip_partial_character
+from preftune.training.rounds.scores import compute_score_change, merge_records_by_id
 from tests import tiny
 from tests.training import prompted, runs
 
@@ -319,7 +319,7 @@ def test_check_and_config_know_them(place: Path, tmp_path: Path, capfd: pytest.C
         assert run(["config", name]) == 0
         assert "rollout:" in capfd.readouterr().out
     with pytest.raises(UserError, match=r"bon \(Best-of-N"):
-        resolve(["best-of-n", "model=a"])
+        resolve_arguments(["best-of-n", "model=a"])
 
 
 # --- parts ------------------------------------------------------------------------------------------------------------------------
@@ -337,12 +337,14 @@ def test_the_curve_of_best_of_n_is_the_mean_over_all_subsets() -> None:
 def test_the_change_compares_each_prompt_with_itself() -> None:
     rng = np.random.default_rng(0)
     before = rng.normal(size=200) * 10
-    found = change(before, before + 0.5 + 0.1 * rng.normal(size=200))
+    found = compute_score_change(before, before + 0.5 + 0.1 * rng.normal(size=200))
     assert 0.47 < found["low"] < found["change"] < found["high"] < 0.53
 
 
 def test_records_of_one_prompt_are_one_record() -> None:
-    made = merged([Example(name, (Response(text),), id=name) for name, text in (("a", "1"), ("b", "2"), ("a", "3"))])
+    made = merge_records_by_id(
+        [Example(name, (Response(text),), id=name) for name, text in (("a", "1"), ("b", "2"), ("a", "3"))]
+    )
     assert [(e.prompt, [r.text for r in e.responses]) for e in made] == [("a", ["1", "3"]), ("b", ["2"])]
 
 
@@ -350,14 +352,14 @@ def written_by(model: Path, samples: Path, seed: int) -> bool:
     """Whether this model, asked for the same with this seed, writes just these responses."""
     examples = formats.read(samples).examples
     tokenizer, policy = (
-        load.load_tokenizer(load.locate(str(model))),
-        LanguageModel(load.load_causal_lm(load.locate(str(model)))),
+        load.load_tokenizer(load.locate_model(str(model))),
+        LanguageModel(load.load_causal_lm(load.locate_model(str(model)))),
     )
     prompts = [tokenizer.encode_prompt(e.prompt) for e in examples]
-    drawn = Engine(policy, tokenizer.turn_ends).generate(
-        prompts, len(examples[0].responses), Sampling(max_new_tokens=10), seed
+    drawn = LocalEngine(policy, tokenizer.turn_ends).generate(
+        prompts, len(examples[0].responses), SamplingParams(max_new_tokens=10), seed
     )
-    texts = {(s.prompt, s.number): whole_letters(tokenizer.decode(s.ids)).strip() for s in drawn}
+    texts = {(s.prompt, s.number): strip_partial_character(tokenizer.decode(s.ids)).strip() for s in drawn}
     return texts == {(i, k): r.text for i, e in enumerate(examples) for k, r in enumerate(e.responses)}
 
 
@@ -377,7 +379,7 @@ def test_a_run_that_stopped_after_its_final_model_was_written_writes_it_anew(
 ) -> None:
     command = words(place, tmp_path / "run", "raft", "rollout.n=1", "rounds=1", "keep_models=true")
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr("preftune.training.rounds.prepare.write_card", Mock(side_effect=KeyboardInterrupt))
+        patch.setattr("preftune.training.rounds.prepare.write_model_card", Mock(side_effect=KeyboardInterrupt))
         runs.train(command)
     (tmp_path / "run" / "final" / "half").write_text("written")
     assert runs.train(command) == 0 and not (tmp_path / "run" / "final" / "half").exists()

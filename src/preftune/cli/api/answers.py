@@ -9,24 +9,24 @@ from typing import Any
 
 import numpy as np
 
-from preftune.cli.api.data import Data, dataset
+from preftune.cli.api.data import Data, read_dataset
 from preftune.cli.api.sampling import converse
 from preftune.data import formats
-from preftune.data.formats.identity import digest
+from preftune.data.formats.identity import hash_json
 from preftune.data.formats.recognise import OnlyPrompts
-from preftune.data.held_out import for_evaluation
+from preftune.data.held_out import select_evaluation_records
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.evaluation.answers import answer_figures
+from preftune.evaluation.answers import compute_response_metrics
 from preftune.evaluation.held_out import EvaluationReport, EvaluationRequest
-from preftune.evaluation.judging import in_characters
-from preftune.evaluation.overlap import overlap_figures
-from preftune.evaluation.preferences import Figure, Figures
-from preftune.judges.completion import without_thoughts
+from preftune.evaluation.judging import tokenize_by_characters
+from preftune.evaluation.overlap import compute_overlap_metrics
+from preftune.evaluation.preferences import Figure, MetricBuilder
+from preftune.judges.completion import strip_reasoning
 from preftune.language import t
 from preftune.models import load
 from preftune.models.open import open_policy
-from preftune.models.values import Values, token_values
+from preftune.models.values import Values, compute_token_values
 from preftune.runs.device import compute_dtype, find_device
 
 
@@ -35,8 +35,8 @@ def evaluate_answers(request: EvaluationRequest, data: Data, *, n: int, **sampli
 
     With reference answers, the report has the accuracy. With a reference model, it also has the KL divergence from it.
     """
-    source = load.locate(request.model)
-    reference = load.locate(request.reference) if request.reference else None
+    source = load.locate_model(request.model)
+    reference = load.locate_model(request.reference) if request.reference else None
     if reference is not None:  # fail before sampling
         load.require_same_tokens(reference, load.load_tokenizer(source), "reference model")
     read_options: dict[str, Any] = {
@@ -46,38 +46,45 @@ def evaluate_answers(request: EvaluationRequest, data: Data, *, n: int, **sampli
         "limit": request.limit,
         "facts": request.facts,
     }
-    all_prompts = dataset(data, prompts=True, images=True, **read_options).examples
-    held_out, about_training = for_evaluation(all_prompts, request.model, request.eval_fraction, request.seed)
+    all_prompts = read_dataset(data, prompts=True, images=True, **read_options).examples
+    held_out, about_training = select_evaluation_records(
+        all_prompts, request.model, request.eval_fraction, request.seed
+    )
     if request.eval_fraction is None:
         examples = converse(request.model, data, n=n, **sampling, seed=request.seed, **read_options)
     else:
         examples = converse(request.model, held_out, n=n, **sampling, seed=request.seed)
-    answered = whole_groups(examples, n)
+    answered = merge_into_groups(examples, n)
     prompts = [formats.prompt_key(example) for example in answered]
-    hashes = {"answers": digest([example.id for example in answered])}
+    hashes = {"answers": hash_json([example.id for example in answered])}
     records = formats.Dataset(
-        tuple(answered), "prompts", examples.dropped, hashes, tokenized=list(map(in_characters, answered))
+        tuple(answered), "prompts", examples.dropped, hashes, tokenized=list(map(tokenize_by_characters, answered))
     )
-    metrics = [*_rewards(answered, prompts, request.level), *answer_figures(answered, prompts, request.level)]
+    metrics = [
+        *_compute_reward_metrics(answered, prompts, request.level),
+        *compute_response_metrics(answered, prompts, request.level),
+    ]
     texts = []
     for example in answered:
-        texts.append([without_thoughts(response.text) for response in example.responses])
+        texts.append([strip_reasoning(response.text) for response in example.responses])
     notices = []
     try:
-        metrics += overlap_figures(texts, _right_texts(request, data, answered), prompts, request.level)
+        metrics += compute_overlap_metrics(
+            texts, _find_reference_texts(request, data, answered), prompts, request.level
+        )
     except UserError as missing:  # a missing package must not discard the samples, which were expensive
         notices.append(t("No BLEU and ROUGE: {why}", missing))
     if reference is not None:
-        metrics.append(_kl(source, reference, examples, request))
-    models = {model.name: load.fingerprint(model) for model in (source, reference) if model is not None}
+        metrics.append(_compute_kl_metric(source, reference, examples, request))
+    models = {model.name: load.hash_model_files(model) for model in (source, reference) if model is not None}
     return EvaluationReport("answers", request, records, models, metrics, 0, notices, about_training)
 
 
-def _right_texts(request: EvaluationRequest, data: Data, answered: Sequence[Example]) -> list[str | None]:
+def _find_reference_texts(request: EvaluationRequest, data: Data, answered: Sequence[Example]) -> list[str | None]:
     """Return each record's reference text: its reference answer, or else the data's only response to its prompt."""
     responses: dict[str, set[str]] = {}
     with suppress(OnlyPrompts):
-        for example in dataset(data, format=request.format, columns=request.columns, on_error="skip").examples:
+        for example in read_dataset(data, format=request.format, columns=request.columns, on_error="skip").examples:
             texts = responses.setdefault(formats.prompt_key(example), set())
             texts.update(response.text for response in example.responses)
     only_response = {key: next(iter(texts)) for key, texts in responses.items() if len(texts) == 1}
@@ -90,7 +97,7 @@ def _right_texts(request: EvaluationRequest, data: Data, answered: Sequence[Exam
     return references
 
 
-def whole_groups(examples: Sequence[Example], n: int) -> list[Example]:
+def merge_into_groups(examples: Sequence[Example], n: int) -> list[Example]:
     """Return one record per prompt with its `n` answers. Conversations that diverged arrive as separate records."""
     groups: list[Example] = []
     for example in examples:
@@ -101,7 +108,7 @@ def whole_groups(examples: Sequence[Example], n: int) -> list[Example]:
     return groups
 
 
-def _rewards(examples: Sequence[Example], prompts: Sequence[str], level: float) -> list[Figure]:
+def _compute_reward_metrics(examples: Sequence[Example], prompts: Sequence[str], level: float) -> list[Figure]:
     """Return the environment's mean reward as a list of one metric; empty if there are no rewards."""
     means = []
     rewarded_prompts = []
@@ -113,10 +120,10 @@ def _rewards(examples: Sequence[Example], prompts: Sequence[str], level: float) 
     if not means:
         return []
     about = "of the environment, for a whole conversation; those without a reward are left out"
-    return [Figures(np.asarray(rewarded_prompts), level).mean("reward", "Reward", np.array(means), about, "")]
+    return [MetricBuilder(np.asarray(rewarded_prompts), level).mean("reward", "Reward", np.array(means), about, "")]
 
 
-def _kl(
+def _compute_kl_metric(
     source: load.ModelSource, reference: load.ModelSource, examples: Sequence[Example], request: EvaluationRequest
 ) -> Figure:
     """Estimate the mean KL divergence from the reference model, per answer."""
@@ -126,21 +133,21 @@ def _kl(
 
     def compute_logprobs(model: load.ModelSource) -> Values:
         policy = open_policy(model, compute=compute, device=device)
-        return token_values(policy, tokenized, request.tokens_per_microbatch)
+        return compute_token_values(policy, tokenized, request.tokens_per_microbatch)
 
     policy_logprobs = compute_logprobs(source)
     reference_logprobs = compute_logprobs(reference)
     divergences = []
     for record, p, q in zip(tokenized, policy_logprobs, reference_logprobs, strict=True):
         boundaries = np.cumsum([len(response) for response in record.responses])[:-1]
-        divergences.append(float(sequence_kl(np.split(p, boundaries), np.split(q, boundaries)).mean()))
+        divergences.append(float(estimate_sequence_kl(np.split(p, boundaries), np.split(q, boundaries)).mean()))
     prompt_keys = {example.where: formats.prompt_key(example) for example in examples}
     about = f"how much the answers differ from those of {reference.name}; exact only with --temperature 1"
-    metrics = Figures(np.array([prompt_keys[record.where] for record in tokenized]), request.level)
+    metrics = MetricBuilder(np.array([prompt_keys[record.where] for record in tokenized]), request.level)
     return metrics.mean("kl", "KL from the reference, per answer", np.array(divergences), about, "nats")
 
 
-def sequence_kl(policy: Values, reference: Values) -> np.ndarray:
+def estimate_sequence_kl(policy: Values, reference: Values) -> np.ndarray:
     """Estimate KL(policy || reference) in nats from the token log-probabilities of N policy samples. Returns [N].
 
     Sums the k3 estimator exp(-r) - 1 + r over the tokens, with r = log policy - log reference. It is unbiased at

@@ -7,21 +7,21 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from preftune.cli.api.compare import Answers, Comparison, answers, judged, require_judge
-from preftune.cli.api.data import Data, Records, dataset
-from preftune.cli.api.errors import explained
+from preftune.cli.api.compare import Comparison, ModelAnswers, collect_answers, judge_answers, require_valid_judge
+from preftune.cli.api.data import Data, Records, read_dataset
+from preftune.cli.api.errors import translate_errors
 from preftune.data import formats
-from preftune.data.formats.order import preferences
-from preftune.data.held_out import Unseen, unseen
+from preftune.data.formats.order import pairwise_preferences
+from preftune.data.held_out import UnseenRecords, find_unseen_records
 from preftune.errors import UserError
-from preftune.evaluation.held_out import EvaluationRequest, evaluate
-from preftune.judges.invented import texts_of
+from preftune.evaluation.held_out import EvaluationRequest, evaluate_model
+from preftune.judges.invented import collect_trusted_texts
 from preftune.runs.console import progress_console
 from preftune.statistics import Estimate
 
 
 @dataclass(frozen=True)
-class Leaning:
+class PreferenceAccuracy:
     """Held-out preference accuracy: how often the implicit reward (new model against old) agrees with annotators."""
 
     agrees: Estimate
@@ -32,19 +32,19 @@ class Leaning:
 
 
 @dataclass(frozen=True)
-class BeforeAfter:
+class RunComparison:
     """The comparison of a run's model before and after training."""
 
-    answers: Answers
+    answers: ModelAnswers
     comparison: Comparison | None
     """None without a judge."""
-    leaning: Leaning | None
+    leaning: PreferenceAccuracy | None
     """None if no human preferences were held out."""
     left_out: int
     """Number of prompts that were dropped because the model was trained on them."""
 
 
-def before_and_after(
+def compare_before_and_after(
     run: str | Path,
     prompts: Data | None = None,
     judge: Any = None,
@@ -52,22 +52,22 @@ def before_and_after(
     output: str | Path,
     limit: int | None = None,
     **options: Any,
-) -> BeforeAfter:
+) -> RunComparison:
     """Compare a run's initial and final model on `prompts`, by default on the prompts that the run held out.
 
     Prompts that the model was trained on are dropped, to avoid contamination. `options` are those of `compare`.
     """
     read_options = {name: options.pop(name) for name in ("format", "columns", "on_error") if name in options}
-    with explained():
-        split = unseen(Path(run))
-        given = None if prompts is None else dataset(prompts, prompts=True, **read_options).examples
+    with translate_errors():
+        split = find_unseen_records(Path(run))
+        given = None if prompts is None else read_dataset(prompts, prompts=True, **read_options).examples
         candidates = split.questions(given)
         if not candidates:
             what = "the model was trained on all of these prompts"
             if given is None:
                 what = "the run held out no prompts"
             raise UserError(what, where=str(run), fix="Give --prompts with questions that it was not trained on.")
-        leaning = _leaning(split)
+        leaning = _compute_preference_accuracy(split)
         left_out = 0 if given is None else len(given) - len(candidates)
         count = min(limit or len(candidates), len(candidates))
         # Evenly spaced, because files are often sorted.
@@ -89,9 +89,9 @@ def before_and_after(
             "level": options.pop("level", 0.95),
         }
         if judge is not None:
-            require_judge(judge, judge_options["question"])
-        training_texts = [text for example in split.learned for text in texts_of(example)]
-        collected = answers(
+            require_valid_judge(judge, judge_options["question"])
+        training_texts = [text for example in split.learned for text in collect_trusted_texts(example)]
+        collected = collect_answers(
             [split.before, split.after],
             Records(tuple(questions)),
             output=output,
@@ -101,28 +101,28 @@ def before_and_after(
             **options,
         )
         if judge is None:
-            return BeforeAfter(collected, None, leaning, left_out)
+            return RunComparison(collected, None, leaning, left_out)
         precision = options.get("precision", "auto")
-        comparison = judged(collected, judge, Path(output), precision=precision, **judge_options)
-        return BeforeAfter(collected, comparison, leaning, left_out)
+        comparison = judge_answers(collected, judge, Path(output), precision=precision, **judge_options)
+        return RunComparison(collected, comparison, leaning, left_out)
 
 
-def _leaning(split: Unseen) -> Leaning | None:
+def _compute_preference_accuracy(split: UnseenRecords) -> PreferenceAccuracy | None:
     """Compute the preference accuracy on the held-out records; None if none of them has a preference."""
     with_preference = []
     for example in split.held_out:
-        if any(share != 0.5 for share in preferences(example).values()):
+        if any(share != 0.5 for share in pairwise_preferences(example).values()):
             with_preference.append(example)
     if not with_preference:
         return None
     request = EvaluationRequest(model=split.after, data=("held-out judgements",), reference=split.before)
-    report = evaluate(request, progress_console(), formats.Dataset(tuple(with_preference), "preftune"))
+    report = evaluate_model(request, progress_console(), formats.Dataset(tuple(with_preference), "preftune"))
     metrics = {figure.key: figure.estimate for figure in report.figures}
     if "accuracy" not in metrics:
         return None
-    return Leaning(metrics["accuracy"], metrics["length_accuracy"].value, metrics["more_than_length"])
+    return PreferenceAccuracy(metrics["accuracy"], metrics["length_accuracy"].value, metrics["more_than_length"])
 
 
-def is_run(models: Sequence[str]) -> bool:
+def is_single_run(models: Sequence[str]) -> bool:
     """Return whether `models` is a single run folder, rather than several models to compare."""
     return len(models) == 1 and (Path(models[0]) / "run.json").is_file()

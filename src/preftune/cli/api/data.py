@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, overload
 
 from preftune.data import formats
-from preftune.data.formats.file_rows import SourceRow, as_row
+from preftune.data.formats.file_rows import SourceRow, value_to_row
 from preftune.data.formats.files import DataSource
-from preftune.data.formats.own import own_row
-from preftune.data.images import portable
+from preftune.data.formats.own import to_native_row
+from preftune.data.images import encode_image_object
 from preftune.data.records import Comparison, Example, Message, Response
 from preftune.errors import UserError
 from preftune.language import t
@@ -27,8 +27,8 @@ if TYPE_CHECKING:
 Data = str | Path | Iterable[Any]
 """A file, a folder, a Hub id or a list of them; or rows: dicts, a pandas frame, a `datasets.Dataset`, `Records`."""
 
-_SHOWN = 5
-_LONGEST = 300
+_PREVIEW_RECORDS = 5
+_PREVIEW_CHARACTERS = 300
 
 
 @dataclass(frozen=True, repr=False)
@@ -38,7 +38,7 @@ class Records(Sequence[Example]):
     examples: tuple[Example, ...]
     format: str = "preftune"
     """The format of the source rows."""
-    dropped: tuple[formats.Dropped, ...] = ()
+    dropped: tuple[formats.DroppedRow, ...] = ()
     """Rows that could not be used, each with its location and the reason."""
     columns: tuple[str, ...] = ()
     """Lines that describe how the source's columns were interpreted."""
@@ -58,7 +58,13 @@ class Records(Sequence[Example]):
     def rows(self) -> list[dict[str, Any]]:
         """Return one dict per response, for `pandas.DataFrame`: its prompt, text, score, rank and label."""
         return [
-            {"prompt": _text(example.prompt), "response": r.text, "score": r.score, "rank": r.rank, "label": r.label}
+            {
+                "prompt": _format_prompt(example.prompt),
+                "response": r.text,
+                "score": r.score,
+                "rank": r.rank,
+                "label": r.label,
+            }
             for example in self.examples
             for r in example.responses
         ]
@@ -111,9 +117,9 @@ class Records(Sequence[Example]):
 
     def _repr_html_(self) -> str:
         rows = ""
-        for example in self.examples[:_SHOWN]:
-            responses = "<hr>".join(map(_judged, example.responses))
-            rows += f"<tr><td{_STYLE}>{_cut(_text(example.prompt))}</td><td{_STYLE}>{responses}</td></tr>"
+        for example in self.examples[:_PREVIEW_RECORDS]:
+            responses = "<hr>".join(map(_render_response_html, example.responses))
+            rows += f"<tr><td{_CELL_STYLE}>{_truncate_and_escape(_format_prompt(example.prompt))}</td><td{_CELL_STYLE}>{responses}</td></tr>"
         return f"<p>{html.escape(repr(self)[1:-1])}</p><table><tr><th>prompt</th><th>responses</th></tr>{rows}</table>"
 
 
@@ -136,25 +142,25 @@ def _fill_nested_defaults(rows: list[dict[str, Any]]) -> None:
                 item.setdefault(field.name, default)
 
 
-_STYLE = ' style="text-align: left; vertical-align: top; white-space: pre-wrap"'
+_CELL_STYLE = ' style="text-align: left; vertical-align: top; white-space: pre-wrap"'
 
 
-def _judged(response: Any) -> str:
+def _render_response_html(response: Any) -> str:
     """Render a response as HTML, preceded by its rank, score and label."""
     values = {"rank": response.rank, "score": response.score, "label": response.label}
     annotations = [f"{name} {value}" for name, value in values.items() if value is not None]
     if not annotations:
-        return _cut(response.text)
-    return f"<b>{html.escape(', '.join(annotations))}</b> {_cut(response.text)}"
+        return _truncate_and_escape(response.text)
+    return f"<b>{html.escape(', '.join(annotations))}</b> {_truncate_and_escape(response.text)}"
 
 
-def _cut(text: str) -> str:
-    if len(text) > _LONGEST:
-        text = f"{text[:_LONGEST]} ..."
+def _truncate_and_escape(text: str) -> str:
+    if len(text) > _PREVIEW_CHARACTERS:
+        text = f"{text[:_PREVIEW_CHARACTERS]} ..."
     return html.escape(text)
 
 
-def _text(prompt: Any) -> str:
+def _format_prompt(prompt: Any) -> str:
     if isinstance(prompt, str):
         return prompt
     return "\n".join(f"{turn.role}: {turn.content}" for turn in prompt)
@@ -181,7 +187,7 @@ def read(
 
     Raises UserError with the location and the reason.
     """
-    records = dataset(
+    records = read_dataset(
         data, prompts=prompts, images=True, format=format, columns=columns, on_error=on_error, limit=limit, facts=facts
     )
     for question in records.account.questions:
@@ -189,21 +195,21 @@ def read(
     return Records(records.examples, records.format, records.dropped, tuple(records.account.lines()))
 
 
-def dataset(data: Data, *, prompts: bool = False, **options: Any) -> formats.Dataset:
+def read_dataset(data: Data, *, prompts: bool = False, **options: Any) -> formats.Dataset:
     """Read files or rows in memory into a `formats.Dataset`. `options` are those of `formats.read`."""
-    rows = rows_of(data)
-    source: Any = paths_of(data) if rows is None else _source(rows)
+    rows = extract_rows(data)
+    source: Any = list_paths(data) if rows is None else _build_row_source(rows)
     return formats.read(source, prompts=prompts, **options)
 
 
-def paths_of(data: Data) -> list[str]:
+def list_paths(data: Data) -> list[str]:
     """Return the paths or Hub ids in `data` as a list of strings."""
     if isinstance(data, str | Path):
         return [str(data)]
     return [str(path) for path in data]
 
 
-def rows_of(data: Data) -> list[Any] | None:
+def extract_rows(data: Data) -> list[Any] | None:
     """Return rows in memory as JSON data; None if `data` names files or datasets. Raises UserError for other types."""
     if isinstance(data, str | Path):
         return None
@@ -229,40 +235,40 @@ def rows_of(data: Data) -> list[Any] | None:
     rows = list(data)
     if rows and all(isinstance(row, str | Path) for row in rows):
         return None
-    return [_plain(own_row(row) if isinstance(row, Example) else row) for row in rows]
+    return [_to_json_value(to_native_row(row) if isinstance(row, Example) else row) for row in rows]
 
 
-def lines_of(rows: Iterable[Any]) -> Iterator[bytes]:
+def encode_json_lines(rows: Iterable[Any]) -> Iterator[bytes]:
     """Encode the rows as JSON lines."""
     return (json.dumps(row, ensure_ascii=False, default=str).encode("utf-8", "replace") + b"\n" for row in rows)
 
 
-def _source(rows: list[Any]) -> DataSource:
+def _build_row_source(rows: list[Any]) -> DataSource:
     """Wrap rows in memory as a source for `formats.read`. Error messages number the rows from 1."""
 
     def iter_rows() -> Iterator[SourceRow]:
         for number, row in enumerate(rows, 1):
-            yield SourceRow(f"row {number}", as_row(row))
+            yield SourceRow(f"row {number}", value_to_row(row))
 
-    return DataSource("data", iter_rows, lambda: lines_of(rows))
+    return DataSource("data", iter_rows, lambda: encode_json_lines(rows))
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     """Convert a value from pandas, NumPy or `datasets` to JSON data.
 
     A missing value becomes None, a date a string, and an image a `data:` URL.
     """
-    image = portable(value)
+    image = encode_image_object(value)
     if image is not None:
         return image
     if isinstance(value, Mapping):
-        return {str(name): _plain(item) for name, item in value.items()}
+        return {str(name): _to_json_value(item) for name, item in value.items()}
     if isinstance(value, list | tuple):
-        return [_plain(item) for item in value]
+        return [_to_json_value(item) for item in value]
     if isinstance(value, float):
         return None if value != value else value
     if value is None or isinstance(value, str | int):
         return value
     if hasattr(value, "tolist"):
-        return _plain(value.tolist())
+        return _to_json_value(value.tolist())
     return None if type(value).__name__ in ("NAType", "NaTType") else str(value)

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from preftune.errors import user_error
+from preftune.errors import as_user_error
 from preftune.runs.signals import Stopped
 
 
 @contextmanager
-def explained() -> Iterator[None]:
+def translate_errors() -> Iterator[None]:
     """Re-raise errors that the user can fix (disk full, out of memory) as UserError, signals as KeyboardInterrupt."""
     try:
         yield
     except Stopped as stopped:
         raise KeyboardInterrupt(str(stopped)) from None
     except Exception as error:
-        translated = user_error(error)
+        translated = as_user_error(error)
         if translated is None:
             raise
         raise translated from error

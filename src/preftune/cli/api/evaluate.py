@@ -8,12 +8,12 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from preftune.cli.api.data import Data, dataset, paths_of, rows_of
+from preftune.cli.api.data import Data, extract_rows, list_paths, read_dataset
 from preftune.cli.api.in_memory import cache_loaded_models
 from preftune.config.choices import Precision, SystemTurns
 from preftune.data import formats
 from preftune.errors import UserError
-from preftune.evaluation.reports.words import interval, quantity
+from preftune.evaluation.reports.words import format_interval, format_quantity
 from preftune.language import t
 
 if TYPE_CHECKING:
@@ -86,12 +86,12 @@ def evaluate(
     model_path, reference_path = cache_loaded_models(model, reference, tokenizer=tokenizer)
     if more_than is not None and not (reference_path or as_judge or suite):
         require_model_with_accuracy(os.fspath(model_path))
-    from preftune.cli.api.errors import explained
+    from preftune.cli.api.errors import translate_errors
     from preftune.cli.api.evaluation import Evaluation, PublicEvaluation
     from preftune.evaluation.held_out import EvaluationRequest
 
-    rows = rows_of(data)
-    names = tuple(paths_of(data)) if rows is None else (f"{len(rows)} rows",)
+    rows = extract_rows(data)
+    names = tuple(list_paths(data)) if rows is None else (f"{len(rows)} rows",)
     read_options: dict[str, Any] = {"format": format, "columns": columns, "on_error": on_error, "limit": limit}
     read_options["facts"] = None if facts is None else str(facts)
     request = EvaluationRequest(
@@ -109,11 +109,13 @@ def evaluate(
         **read_options,
     )
     report: Evaluation | PublicEvaluation
-    with explained():
+    with translate_errors():
         if suite == "public":
-            from preftune.evaluation.public import measure
+            from preftune.evaluation.public import run_public_benchmarks
 
-            report = PublicEvaluation(**vars(measure(request.model, names, limit, level, run_code=run_code)))
+            report = PublicEvaluation(
+                **vars(run_public_benchmarks(request.model, names, limit, level, run_code=run_code))
+            )
         elif suite == "answers":
             from preftune.cli.api.answers import evaluate_answers
 
@@ -132,8 +134,10 @@ def evaluate(
             from preftune.evaluation import judging
             from preftune.runs.console import progress_console
 
-            records = None if rows is None else dataset(rows, images=True, **read_options)
-            report = Evaluation(**vars(judging.evaluate(request, progress_console(), records, as_judge=as_judge)))
+            records = None if rows is None else read_dataset(rows, images=True, **read_options)
+            report = Evaluation(
+                **vars(judging.evaluate_model_or_judge(request, progress_console(), records, as_judge=as_judge))
+            )
         if output is not None:
             _write_metrics(Path(output), report.plain())
     if more_than is not None:
@@ -143,35 +147,35 @@ def evaluate(
 
 def require_accuracy_above(figures: Sequence[Figure], least: float, level: float) -> None:
     """Raise UserError unless the accuracy is significantly above `least`. The test stays valid if it is repeated."""
-    from preftune.evaluation.verdict import sure_share
+    from preftune.evaluation.verdict import anytime_valid_mean
 
     results = next((figure.right for figure in figures if figure.key == "accuracy"), None)
     if results is None:
         raise UserError("this evaluation has no accuracy", where="--more-than")
     outcomes, questions = results
-    accuracy = sure_share(outcomes, questions.tolist(), level)
+    accuracy = anytime_valid_mean(outcomes, questions.tolist(), level)
     if not accuracy.low > least:
-        value = quantity(accuracy.value, "accuracy")
-        bounds = interval(accuracy.low, accuracy.high, "accuracy")
+        value = format_quantity(accuracy.value, "accuracy")
+        bounds = format_interval(accuracy.low, accuracy.high, "accuracy")
         problem = t("the accuracy is {value} ({ends}), not surely above {least:.0%}", value, bounds, least)
         raise UserError(problem, where="--more-than", fix="Train the model longer or on more pairs, or hold out more.")
 
 
 def require_model_with_accuracy(model: str) -> None:
     """Raise UserError for a local language model: it has an accuracy only relative to a reference model."""
-    from preftune.judges.rules import only_scores
+    from preftune.judges.rules import is_non_model_judge
     from preftune.models import load
 
-    if "://" not in model and not only_scores(model) and not load.is_reward_model(load.locate(model)):
+    if "://" not in model and not is_non_model_judge(model) and not load.is_reward_model(load.locate_model(model)):
         fix = "Add --reference, the model from before the training; or --as-judge."
         raise UserError("a language model by itself has no accuracy", where="--more-than", fix=fix)
 
 
 def _write_metrics(output: Path, report: dict[str, Any]) -> None:
-    from preftune.runs.durable import explained, replace_file
+    from preftune.runs.durable import explain_io_errors, write_atomically
 
-    with explained("writing the figures", output):
-        replace_file(output, json.dumps(report, indent=1, ensure_ascii=False).encode())
+    with explain_io_errors("writing the figures", output):
+        write_atomically(output, json.dumps(report, indent=1, ensure_ascii=False).encode())
 
 
 def _require_writable(path: Path) -> None:

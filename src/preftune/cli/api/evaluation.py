@@ -6,12 +6,12 @@ import html
 
 from preftune.evaluation import held_out
 from preftune.evaluation.preferences import Figure
-from preftune.evaluation.public import PublicReport
+from preftune.evaluation.public import BenchmarkReport
 from preftune.evaluation.reports import words
 from preftune.statistics import Estimate
 
 
-class _Shown:
+class _MetricsDisplay:
     """Mixin for evaluation reports: look up metrics by key, and display them as text or HTML."""
 
     figures: list[Figure]
@@ -23,7 +23,9 @@ class _Shown:
         return estimates[key]
 
     def __repr__(self) -> str:
-        metrics = (f"{figure.name}: {words.quantity(figure.estimate.value, figure.unit)}" for figure in self.figures)
+        metrics = (
+            f"{figure.name}: {words.format_quantity(figure.estimate.value, figure.unit)}" for figure in self.figures
+        )
         return "\n".join([*getattr(self, "about_training", ()), *metrics])
 
     def _repr_html_(self) -> str:
@@ -34,15 +36,15 @@ class _Shown:
 
 
 def _format_html_row(metric: Figure) -> str:
-    value = words.quantity(metric.estimate.value, metric.unit)
-    bounds = words.interval(metric.estimate.low, metric.estimate.high, metric.unit)
+    value = words.format_quantity(metric.estimate.value, metric.unit)
+    bounds = words.format_interval(metric.estimate.low, metric.estimate.high, metric.unit)
     cells = "".join(f"<td>{html.escape(cell)}</td>" for cell in (metric.name, value, bounds))
     return f"<tr>{cells}</tr>"
 
 
-class Evaluation(_Shown, held_out.EvaluationReport):
+class Evaluation(_MetricsDisplay, held_out.EvaluationReport):
     """The metrics of an evaluation. `evaluation["accuracy"]` has a `value` and an interval from `low` to `high`."""
 
 
-class PublicEvaluation(_Shown, PublicReport):
+class PublicEvaluation(_MetricsDisplay, BenchmarkReport):
     """The metrics of public benchmarks, from `evaluate(..., suite="public")`."""

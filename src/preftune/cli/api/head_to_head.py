@@ -44,17 +44,17 @@ def compare(
     options: The arguments of `preftune.read`, and `documents`, a folder of documents. Claims in the answers that are
       not found there are marked as hallucinations.
     """
-    from preftune.cli.api.compare import answers, chooses, judged, require_judge
-    from preftune.cli.api.errors import explained
+    from preftune.cli.api.compare import collect_answers, is_pairwise_judge, judge_answers, require_valid_judge
+    from preftune.cli.api.errors import translate_errors
 
-    with explained():
-        require_judge(judge, question)  # fail before sampling
-        collected = answers(
+    with translate_errors():
+        require_valid_judge(judge, question)  # fail before sampling
+        collected = collect_answers(
             models,
             prompts,
             output=output,
             precision=precision,
-            images=not chooses(judge),
+            images=not is_pairwise_judge(judge),
             level=level,
             n=n,
             temperature=temperature,
@@ -62,6 +62,6 @@ def compare(
             seed=seed,
             **options,
         )
-        return judged(
+        return judge_answers(
             collected, judge, Path(output), question=question, max_length=max_length, precision=precision, level=level
         )

@@ -52,19 +52,19 @@ def cache_loaded_models(*models: Any, tokenizer: PreTrainedTokenizerBase | None)
 def _save_to_cache(model: Any, tokenizer: PreTrainedTokenizerBase) -> str:
     """Save a model with its tokenizer, and return the folder. Equal content gives the same folder."""
     from preftune.models import load
-    from preftune.runs.durable import explained
+    from preftune.runs.durable import explain_io_errors
 
     tokenizer = _copy_tokenizer(tokenizer)
     model = _copy_model(model)
     root = (cache_home() / CACHE_FOLDER).absolute()
-    with explained(t("saving the loaded model"), root):
+    with explain_io_errors(t("saving the loaded model"), root):
         root.mkdir(parents=True, exist_ok=True)
         staging = Path(tempfile.mkdtemp(prefix=".tmp-", dir=root))
         try:
-            with load.quiet():
+            with load.silence_transformers():
                 model.save_pretrained(staging)
                 tokenizer.save_pretrained(staging)
-            folder = root / load.fingerprint(load.locate(str(staging)))[:24]
+            folder = root / load.hash_model_files(load.locate_model(str(staging)))[:24]
             try:
                 staging.rename(folder)
             except OSError:
@@ -139,7 +139,7 @@ def _merge_into_copy(model: Any) -> Any:
     for parameter in model.parameters():
         copies[id(parameter)] = torch.nn.Parameter(parameter.detach().to("cpu", torch.float32, copy=True))
     clone = copy.deepcopy(model, copies).cpu()
-    adapters.untie(clone.get_base_model())
+    adapters.untie_adapted_embeddings(clone.get_base_model())
     return clone.merge_and_unload()
 
 
@@ -147,15 +147,15 @@ def load_transformers_model(folder: Path) -> tuple[PreTrainedModel, PreTrainedTo
     """Load a language model or a reward model with its tokenizer, on the CPU. An adapter is merged into its base."""
     from preftune.models import load
 
-    source = load.locate(str(folder))
+    source = load.locate_model(str(folder))
     is_reward_model = load.is_reward_model(source)
     if source.base is None:
         config = load.read_config(source)
         if is_reward_model:
-            model_class = load.classifier_class(type(config))
+            model_class = load.get_classifier_class(type(config))
         else:
-            model_class = load.language_model_class(config)
-        with load.quiet():
+            model_class = load.get_language_model_class(config)
+        with load.silence_transformers():
             model = model_class.from_pretrained(source.path, **source.options)
     else:
         if is_reward_model:

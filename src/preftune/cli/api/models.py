@@ -6,20 +6,20 @@ import os
 from collections.abc import Sequence
 from typing import Any, overload
 
-from preftune.cli.api.errors import explained
-from preftune.cli.api.settings import judge as judge_config
+from preftune.cli.api.errors import translate_errors
+from preftune.cli.api.settings import build_judge_config as judge_config
 from preftune.config.judge import JudgeConfig
-from preftune.data.formats.turns import Prompt, messages
+from preftune.data.formats.turns import Prompt, parse_messages
 from preftune.data.reasons import RowError
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.judge import Opened, ask, open_judge
+from preftune.judges.judge import LoadedJudge, call_judge, open_judge
 from preftune.language import t
-from preftune.models.values import response_values
+from preftune.models.values import compute_response_values
 from preftune.runs.console import progress_console
 from preftune.runs.device import compute_dtype, find_device
-from preftune.sampling.responder import Responder
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.responder import GenerationBackend
+from preftune.sampling.sampling import SamplingParams
 
 Model = str | os.PathLike[str]
 """A folder, a Hub id, a .gguf file, "smollm2", or a `Run`: its final model."""
@@ -30,7 +30,7 @@ Conversation = str | Sequence[dict[str, str]]
 class Policy:
     """A language model that stays loaded. `preftune.sample` takes it instead of a model's name."""
 
-    def __init__(self, responder: Responder) -> None:
+    def __init__(self, responder: GenerationBackend) -> None:
         self.responder = responder
 
     def join_system(self) -> Policy:
@@ -50,8 +50,8 @@ class Policy:
     ) -> str:
         """Generate a response to the prompt. Temperature 0 is greedy decoding."""
         sampler, tokenizer = self.responder.open()
-        prompt_ids = tokenizer.encode_prompt(_prompt(prompt))
-        (sample,) = sampler.generate([prompt_ids], 1, Sampling(max_new_tokens, temperature, top_p), seed)
+        prompt_ids = tokenizer.encode_prompt(_parse_prompt(prompt))
+        (sample,) = sampler.generate([prompt_ids], 1, SamplingParams(max_new_tokens, temperature, top_p), seed)
         return tokenizer.decode(sample.ids)[: sample.text_end].strip()
 
     @overload
@@ -60,13 +60,15 @@ class Policy:
     def logprob(self, prompt: Conversation, response: list[str]) -> list[float]: ...
     def logprob(self, prompt: Conversation, response: str | list[str]) -> float | list[float]:
         """Return the log-probability of a response, summed over its tokens. A list of responses gives a list."""
-        tokenized_record = self.responder.tokenizer.encode(_record(prompt, response), None)
+        tokenized_record = self.responder.tokenizer.encode(_build_example(prompt, response), None)
         if isinstance(tokenized_record, str):
             raise UserError(
                 t("there is nothing to measure: {reason}", tokenized_record.replace("_", " ")), where="response"
             )
-        (values,) = response_values(self.responder.policy, [tokenized_record], max(4096, tokenized_record.tokens))
-        return _like(response, values.tolist())
+        (values,) = compute_response_values(
+            self.responder.policy, [tokenized_record], max(4096, tokenized_record.tokens)
+        )
+        return _unwrap_if_single(response, values.tolist())
 
     def __repr__(self) -> str:
         return f"<policy {self.responder.model}>"
@@ -75,7 +77,7 @@ class Policy:
 class Reward:
     """A reward model or another judge that stays loaded. `preftune.score` takes it instead of a judge's name."""
 
-    def __init__(self, config: JudgeConfig, opened: Opened) -> None:
+    def __init__(self, config: JudgeConfig, opened: LoadedJudge) -> None:
         self.config = config
         self.opened = opened
 
@@ -90,9 +92,9 @@ class Reward:
 
         `columns` are additional inputs of a rule, such as `reference_answer`.
         """
-        record = _record(prompt, response, **columns)
-        (scores,) = ask(self.opened.judge, [record])
-        return _like(response, [None if score != score else score for score in scores.tolist()])
+        record = _build_example(prompt, response, **columns)
+        (scores,) = call_judge(self.opened.judge, [record])
+        return _unwrap_if_single(response, [None if score != score else score for score in scores.tolist()])
 
     def __repr__(self) -> str:
         return f"<reward {self.config.use or ', '.join(self.config.parts) or 'endpoint'}>"
@@ -101,8 +103,8 @@ class Reward:
 def load_policy(model: Model, *, precision: str = "auto", cache_gb: float = 2.0) -> Policy:
     """Load a language model: a run, a folder, a Hub id, a .gguf file, or "smollm2". `cache_gb` sizes the KV cache."""
     device = find_device()
-    with explained():
-        responder = Responder(
+    with translate_errors():
+        responder = GenerationBackend(
             os.fspath(model),
             compute=compute_dtype(precision, device),
             device=device,
@@ -118,7 +120,7 @@ def load_reward(
 ) -> Reward:
     """Load a reward model, or any other judge: a rule, a reward function, or a section with `parts` and `weights`."""
     device = find_device()
-    with explained():
+    with translate_errors():
         config = judge_config(judge)
         compute = compute_dtype(precision, device)
         opened = open_judge(
@@ -129,19 +131,21 @@ def load_reward(
     return Reward(config, opened)
 
 
-def _record(prompt: Conversation, response: str | list[str], **columns: Any) -> Example:
+def _build_example(prompt: Conversation, response: str | list[str], **columns: Any) -> Example:
     texts = [response] if isinstance(response, str) else response
     answer = columns.pop("reference_answer", None)
-    return Example(_prompt(prompt), tuple(Response(text) for text in texts), reference_answer=answer, meta=columns)
+    return Example(
+        _parse_prompt(prompt), tuple(Response(text) for text in texts), reference_answer=answer, meta=columns
+    )
 
 
-def _prompt(prompt: Conversation) -> Prompt:
+def _parse_prompt(prompt: Conversation) -> Prompt:
     try:
-        return prompt if isinstance(prompt, str) else messages(list(prompt))
+        return prompt if isinstance(prompt, str) else parse_messages(list(prompt))
     except RowError as error:
         raise UserError(str(error), where="prompt", fix='Write {"role": "user", "content": "..."}.') from None
 
 
-def _like(response: str | list[str], values: list[Any]) -> Any:
+def _unwrap_if_single(response: str | list[str], values: list[Any]) -> Any:
     """Return a single value for a single response, and the list for a list."""
     return values[0] if isinstance(response, str) else values

@@ -7,21 +7,21 @@ from dataclasses import replace
 from pathlib import Path
 
 from preftune.data import formats
-from preftune.data.formats.identity import digest, record_id
+from preftune.data.formats.identity import hash_json, record_id
 from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.client import Trial
-from preftune.judges.completion import FAILED, Reply, reasons_of
+from preftune.judges.client import FailFastGuard
+from preftune.judges.completion import FAILED, Reply, summarize_incomplete_replies
 from preftune.judges.principles.chat import open_chat
 from preftune.language import t
 from preftune.runs.console import progress_console
 from preftune.runs.manifest import without_secrets
-from preftune.sampling.journal import partial, work_through
-from preftune.sampling.sampling import Sampling
+from preftune.sampling.journal import open_partial_journal, work_through
+from preftune.sampling.sampling import SamplingParams
 
 
-def ask(
+def sample_from_api(
     model: str,
     prompts: Sequence[Example],
     file: Path,
@@ -38,7 +38,7 @@ def ask(
     header = {
         "model": without_secrets(model.partition(",")[0]),
         "precision": precision,
-        "prompts": digest(list(map(record_id, prompts))),
+        "prompts": hash_json(list(map(record_id, prompts))),
         "n": n,
         "temperature": temperature,
         "max_new_tokens": max_new_tokens,
@@ -50,9 +50,9 @@ def ask(
             t("the first {n} questions got no answer; the last one was {why}", count, last.why), where=name
         )
 
-    sampling = Sampling(max_new_tokens, temperature)
+    sampling = SamplingParams(max_new_tokens, temperature)
     with (
-        partial(file, header) as journal,
+        open_partial_journal(file, header) as journal,
         open_chat(model, sampling, precision="auto", console=console, where="MODEL") as chat,
     ):
         replies = {
@@ -62,7 +62,7 @@ def ask(
         missing: list[tuple[Example, int]] = []
         for example in prompts:
             missing += [(example, number) for number in range(n) if (example.id, number) not in replies]
-        trial = Trial[Reply](lambda reply: bool(reply.text), make_error)
+        trial = FailFastGuard[Reply](lambda reply: bool(reply.text), make_error)
         trial.passed = any(reply.text for reply in replies.values())
 
         def request_missing(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
@@ -76,7 +76,7 @@ def ask(
             return len(replies) == n * len(prompts) or None  # None means "interrupted"
 
         work_through(request_missing, console, t("answers of {name}", name), n * len(prompts))
-        if reasons := reasons_of(reply.why for reply in replies.values()):
+        if reasons := summarize_incomplete_replies(reply.why for reply in replies.values()):
             console.print(
                 t("{name}: answers that are not whole: {reasons}", name, reasons), soft_wrap=True, markup=False
             )

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from preftune.cli.api.data import Data, Records, dataset
+from preftune.cli.api.data import Data, Records, read_dataset
 from preftune.cli.api.in_memory import cache_loaded_models
 from preftune.config.choices import Precision, SystemTurns
 from preftune.data import formats
@@ -24,8 +24,8 @@ if TYPE_CHECKING:
     from preftune.config.rollout import VllmConfig
     from preftune.data.packing.chat import ChatTokenizer
     from preftune.sampling.draw import Sampler
-    from preftune.sampling.responder import Responder
-    from preftune.sampling.sampling import Sampling
+    from preftune.sampling.responder import GenerationBackend
+    from preftune.sampling.sampling import SamplingParams
     from preftune.training.environments.environment import Environment
 
 CONCURRENT_CONVERSATIONS = 256
@@ -71,19 +71,19 @@ def sample(
     logits: A custom logits processor, as a function or as file.py:function, applied before each token is sampled.
     tokenizer: The tokenizer of a loaded model.
     """
-    from preftune.cli.api.errors import explained
+    from preftune.cli.api.errors import translate_errors
     from preftune.cli.api.models import Policy
-    from preftune.cli.api.remote import ask
+    from preftune.cli.api.remote import sample_from_api
     from preftune.runs.console import progress_console
     from preftune.runs.device import compute_dtype, find_device
     from preftune.runs.distributed import require_one_process
     from preftune.runs.signals import GracefulStop
     from preftune.sampling.draw import sample_to_file
-    from preftune.sampling.journal import results_in
-    from preftune.sampling.responder import Responder
-    from preftune.sampling.sampling import Sampling
-    from preftune.sampling.vllm import require_temperature
-    from preftune.training.environments.conversations import Conversations
+    from preftune.sampling.journal import prepare_results_path
+    from preftune.sampling.responder import GenerationBackend
+    from preftune.sampling.sampling import SamplingParams
+    from preftune.sampling.vllm import validate_temperature
+    from preftune.training.environments.conversations import ConversationSampler
 
     require_one_process("preftune sample")
     environment = None
@@ -92,12 +92,14 @@ def sample(
         model = model.model
     (policy,) = cache_loaded_models(model, tokenizer=tokenizer)
     processor = _register_logits_processor(logits, vllm)
-    sampling = Sampling(max_new_tokens, temperature, top_p, top_k, min_p, repetition_penalty, tuple(stop), processor)
+    sampling = SamplingParams(
+        max_new_tokens, temperature, top_p, top_k, min_p, repetition_penalty, tuple(stop), processor
+    )
     console = progress_console()
-    with explained(), results_in(output) as path, ExitStack() as stack:
+    with translate_errors(), prepare_results_path(output) as path, ExitStack() as stack:
         if vllm is not None:
-            require_temperature(temperature)
-        prompt_set = dataset(
+            validate_temperature(temperature)
+        prompt_set = read_dataset(
             prompts,
             prompts=True,
             every_row=environment is not None and environment.reads_rows,
@@ -113,12 +115,12 @@ def sample(
             t("{n} prompts read as {format}, {responses} responses each", count, prompt_set.format, n), soft_wrap=True
         )
         if isinstance(policy, str) and "://" in policy:
-            if sampling != Sampling(max_new_tokens, temperature) or vllm is not None or environment is not None:
+            if sampling != SamplingParams(max_new_tokens, temperature) or vllm is not None or environment is not None:
                 raise UserError(
                     "a model behind an API takes no other settings than temperature and max_new_tokens",
                     where="sampling",
                 )
-            answered = ask(
+            answered = sample_from_api(
                 policy,
                 prompt_set.examples,
                 path,
@@ -136,7 +138,7 @@ def sample(
             responder = policy.responder
         else:
             device = find_device()
-            responder = Responder(
+            responder = GenerationBackend(
                 os.fspath(policy),
                 compute=compute_dtype(precision, device),
                 device=device,
@@ -147,7 +149,7 @@ def sample(
             )
             stack.enter_context(responder)
         usable, refusals = responder.tokenizer.readable(prompt_set.examples, on_error)
-        for notice in (*refusals, *responder.tokenizer.about_prompts(usable)):
+        for notice in (*refusals, *responder.tokenizer.describe_prompt_handling(usable)):
             console.print(notice, soft_wrap=True, markup=False)
         header = _build_journal_header(responder, sampling, vllm)
         if environment is not None:
@@ -160,7 +162,9 @@ def sample(
         def open_sampler() -> tuple[Sampler, ChatTokenizer]:
             sampler, chat_tokenizer = responder.open()
             if environment is not None:
-                sampler = Conversations(sampler, chat_tokenizer, environment, usable, together=CONCURRENT_CONVERSATIONS)
+                sampler = ConversationSampler(
+                    sampler, chat_tokenizer, environment, usable, together=CONCURRENT_CONVERSATIONS
+                )
             return sampler, chat_tokenizer
 
         examples = sample_to_file(
@@ -180,16 +184,18 @@ def sample(
     return Records(tuple(examples), dropped=prompt_set.dropped)
 
 
-def _build_journal_header(responder: Responder, sampling: Sampling, vllm: VllmConfig | None) -> dict[str, Any]:
+def _build_journal_header(
+    responder: GenerationBackend, sampling: SamplingParams, vllm: VllmConfig | None
+) -> dict[str, Any]:
     """Return what identifies the model and the engine. Partial results are resumed only if it matches."""
     from preftune.models import load
-    from preftune.runs.own_code import file_hash
+    from preftune.runs.own_code import hash_source_file
 
-    header: dict[str, Any] = {"model": load.fingerprint(responder.source), "precision": str(responder.compute)}
+    header: dict[str, Any] = {"model": load.hash_model_files(responder.source), "precision": str(responder.compute)}
     if vllm:
         header["engine"] = "vllm"
     if sampling.logits:
-        header["code_of_logits"] = file_hash(sampling.logits[0])
+        header["code_of_logits"] = hash_source_file(sampling.logits[0])
     if responder.system == "join":
         header["system"] = responder.system
     return header
@@ -199,15 +205,15 @@ def _register_logits_processor(
     logits: str | Callable[..., Any] | None, vllm: VllmConfig | None
 ) -> tuple[str, dict[str, Any]] | None:
     """Return a custom logits processor as `Sampling` refers to it. Raises UserError if it cannot be called."""
-    from preftune.config.rollout import NO_OWN_LOGITS
-    from preftune.runs.own_code import give, load
+    from preftune.config.rollout import CUSTOM_LOGITS_UNSUPPORTED
+    from preftune.runs.own_code import load_custom_object, register_object
 
     if logits is None:
         return None
     if vllm is not None:
-        raise UserError(NO_OWN_LOGITS, where="logits")
-    reference = logits if isinstance(logits, str) else give(logits)
-    load(reference, "function")
+        raise UserError(CUSTOM_LOGITS_UNSUPPORTED, where="logits")
+    reference = logits if isinstance(logits, str) else register_object(logits)
+    load_custom_object(reference, "function")
     return reference, {}
 
 
@@ -233,15 +239,15 @@ def converse(
     The turns before the last response are in the record's prompt, and its score is the environment's reward.
     `options` are the other arguments of `sample`.
     """
-    from preftune.cli.api.errors import explained
-    from preftune.runs.own_code import give
-    from preftune.training.environments.environment import Environment, Limits
+    from preftune.cli.api.errors import translate_errors
+    from preftune.runs.own_code import register_object
+    from preftune.training.environments.environment import ConversationLimits, Environment
 
     references: list[str] = []
     for tool in tools:
-        references.append(tool if isinstance(tool, str) else give(tool, references))
+        references.append(tool if isinstance(tool, str) else register_object(tool, references))
     if environment is not None and not isinstance(environment, str):
-        environment = give(environment, references)
-    with explained():
-        opened = Environment.open(environment, references, Limits(max_turns))
+        environment = register_object(environment, references)
+    with translate_errors():
+        opened = Environment.open(environment, references, ConversationLimits(max_turns))
     return sample(_WithEnvironment(model, opened), prompts, **options)  # type: ignore[arg-type]  # a private input type

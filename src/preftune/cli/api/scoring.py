@@ -6,7 +6,7 @@ import functools
 from pathlib import Path
 from typing import Any
 
-from preftune.cli.api.data import Data, Records, dataset
+from preftune.cli.api.data import Data, Records, read_dataset
 from preftune.config.choices import Precision
 from preftune.data import formats
 from preftune.language import t
@@ -35,28 +35,30 @@ def score(
       with a judge.
     attribute: Add the score under this name instead of replacing the existing ones.
     """
-    from preftune.cli.api.errors import explained
+    from preftune.cli.api.errors import translate_errors
     from preftune.cli.api.models import Reward, load_reward
-    from preftune.judges.judge import header, without_score
-    from preftune.judges.judge import score as score_all
+    from preftune.judges.judge import build_score_journal_header, count_unscored
+    from preftune.judges.judge import score_records as score_all
     from preftune.runs.console import progress_console
     from preftune.runs.distributed import require_one_process
-    from preftune.sampling.journal import partial, results_in, work_through
+    from preftune.sampling.journal import open_partial_journal, prepare_results_path, work_through
 
     require_one_process("preftune score")
     console = progress_console()
-    with explained(), results_in(output) as path:
-        examples = dataset(data, format=format, columns=columns, on_error=on_error, limit=limit, images=True).examples
+    with translate_errors(), prepare_results_path(output) as path:
+        examples = read_dataset(
+            data, format=format, columns=columns, on_error=on_error, limit=limit, images=True
+        ).examples
         if not isinstance(judge, Reward):
             judge = load_reward(
                 judge, precision=precision, max_length=max_length, tokens_per_microbatch=tokens_per_microbatch
             )
-        with partial(path, header(examples, judge.opened)) as journal:
+        with open_partial_journal(path, build_score_journal_header(examples, judge.opened)) as journal:
             score_examples = functools.partial(score_all, examples, judge.opened.judge, journal, attribute)
             scored = work_through(score_examples, console, "records", len(examples))
             formats.write(scored, path)
     total = sum(len(example.responses) for example in scored)
-    failed = without_score(scored, attribute)
+    failed = count_unscored(scored, attribute)
     failures = ""
     if failed:
         failures = t(", {n} could not be scored", failed)

@@ -10,10 +10,10 @@ from itertools import product
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from preftune.cli.api.errors import explained
+from preftune.cli.api.errors import translate_errors
 from preftune.cli.api.training import Run, train
 from preftune.errors import UserError
-from preftune.runs.manifest import flat
+from preftune.runs.manifest import flatten_redacted
 
 if TYPE_CHECKING:
     from preftune.evaluation.verdict import RunRanking
@@ -56,9 +56,9 @@ class Sweep:
         return f"<{len(self.runs)} runs that cannot be compared>"
 
     def _repr_html_(self) -> str:
-        from preftune.evaluation.reports.compare import chart_of, read_runs
+        from preftune.evaluation.reports.compare import read_runs, render_results_chart
 
-        return f"<p>{self!r}</p>{chart_of(read_runs([run.folder for run in self.runs]))}"
+        return f"<p>{self!r}</p>{render_results_chart(read_runs([run.folder for run in self.runs]))}"
 
 
 def sweep(method: str, /, *, vary: Mapping[str, Sequence[Any]], output: str | Path, **settings: Any) -> Sweep:
@@ -68,33 +68,39 @@ def sweep(method: str, /, *, vary: Mapping[str, Sequence[Any]], output: str | Pa
     `settings` are those of `preftune.train`, and must include held-out data. The same call resumes after an
     interruption.
     """
-    from preftune.evaluation.reports.compare import COMPARISON_FILE, SEED, rank_settings, read_runs, write_comparison
+    from preftune.evaluation.reports.compare import (
+        COMPARISON_FILE,
+        SEED_KEY,
+        rank_settings,
+        read_runs,
+        write_comparison,
+    )
 
     if not vary or not all(vary.values()):
         raise UserError(
             "no setting has values to try", where="vary", fix='Give some: vary={"method.beta": [0.1, 0.5]}.'
         )
-    must_hold_out(settings.get("eval_data"), settings.get("eval_fraction"))
+    require_held_out_data(settings.get("eval_data"), settings.get("eval_fraction"))
     runs = []
     for values in product(*vary.values()):
         overrides = dict(zip(vary, values, strict=True))
-        folder = Path(output) / folder_name({name: str(value) for name, value in overrides.items()})
-        runs.append(train(method, output=folder, **_with(settings, overrides)))
+        folder = Path(output) / make_trial_folder_name({name: str(value) for name, value in overrides.items()})
+        runs.append(train(method, output=folder, **_apply_overrides(settings, overrides)))
     folders = [run.folder for run in runs]
-    with explained():
+    with translate_errors():
         page = write_comparison(folders, Path(output) / COMPARISON_FILE)
         ranking, run_by_result = rank_settings(read_runs(folders))
         varied = list(vary)
-        if ranking and ranking.seeds and SEED in varied:
-            varied.remove(SEED)
+        if ranking and ranking.seeds and SEED_KEY in varied:
+            varied.remove(SEED_KEY)
         values_by_result = {}
         for name, run in run_by_result.items():
-            config = dict(flat(run.manifest.config))
+            config = dict(flatten_redacted(run.manifest.config))
             values_by_result[name] = {key: config.get(key) for key in varied}
         return Sweep(runs, page, ranking, values_by_result)
 
 
-def must_hold_out(data: Any, fraction: float | None) -> None:
+def require_held_out_data(data: Any, fraction: float | None) -> None:
     """Raise UserError if the runs of a sweep would have no held-out records."""
     if not data and not fraction:
         raise UserError(
@@ -103,7 +109,7 @@ def must_hold_out(data: Any, fraction: float | None) -> None:
         )
 
 
-def folder_name(settings: Mapping[str, str]) -> str:
+def make_trial_folder_name(settings: Mapping[str, str]) -> str:
     """Return the name of a trial's folder. It depends only on that trial, so a sweep can be extended later."""
     name = "_".join(f"{key}-{value}" for key, value in settings.items())
     sanitized = re.sub(r"[^\w.+-]+", "-", name).strip("-")
@@ -112,13 +118,13 @@ def folder_name(settings: Mapping[str, str]) -> str:
     return f"{sanitized[:80]}-{sha256(name.encode()).hexdigest()[:6]}"
 
 
-def _with(settings: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+def _apply_overrides(settings: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
     """Return `settings` with the overrides applied. A dotted key such as `method.beta` goes into its section."""
     merged = dict(settings)
     for name, value in overrides.items():
         section, _, key = name.partition(".")
         if key:
-            merged[section] = _with(merged.get(section) or {}, {key: value})
+            merged[section] = _apply_overrides(merged.get(section) or {}, {key: value})
         else:
             merged[name] = value
     return merged

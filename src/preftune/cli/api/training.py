@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from preftune.cli.api.errors import explained
+from preftune.cli.api.errors import translate_errors
 from preftune.cli.api.in_memory import cache_loaded_models, load_transformers_model
 from preftune.config.explain import MissingSetting
 from preftune.errors import UserError
@@ -30,25 +30,25 @@ def write_report(folder: Path) -> Path | None:
     """Write the run's `report.html` and return its path. Other ranks than 0 return None."""
     if os.environ.get("RANK", "0") != "0":
         return None
-    from preftune.evaluation.reports.page import write
+    from preftune.evaluation.reports.page import write_run_report
 
-    return write(folder)
+    return write_run_report(folder)
 
 
-def compare_ability(config: RunConfig) -> None:
+def measure_forgetting_and_safety(config: RunConfig) -> None:
     """Run the forgetting and safety tests on the model before and after training, if the config enables them."""
     if (config.ability_test or config.safety_test) and os.environ.get("RANK", "0") == "0":
-        from preftune.evaluation.ability_questions import measure
+        from preftune.evaluation.ability_questions import measure_forgetting
 
-        measure(config, progress_console())
+        measure_forgetting(config, progress_console())
 
 
 def require_safety_test(config: RunConfig) -> None:
     """Raise UserError before training if the `safety_test` could not be run afterwards."""
     if config.safety_test and os.environ.get("RANK", "0") == "0":
-        from preftune.evaluation.safety import Safety
+        from preftune.evaluation.safety import SafetyEvaluator
 
-        Safety(config.safety_test)
+        SafetyEvaluator(config.safety_test)
 
 
 def train(
@@ -84,16 +84,16 @@ def train(
     Raises UserError for invalid input, with the message that the command prints. If interrupted, saves a checkpoint
     and raises KeyboardInterrupt.
     """
-    from preftune.cli.api.settings import resolve, with_reward
+    from preftune.cli.api.settings import merge_reward_into_judge, resolve_config
 
     if reward is not None:
-        settings["judge"] = with_reward(reward, settings.get("judge"))
-    with explained():
+        settings["judge"] = merge_reward_into_judge(reward, settings.get("judge"))
+    with translate_errors():
         (model_path,) = cache_loaded_models(model, tokenizer=tokenizer)
         arguments = {"model": model_path, "data": data, "output": output}
         arguments = {key: value for key, value in arguments.items() if value is not None}
         try:
-            name, resolved = resolve(method, config, {**arguments, **settings})
+            name, resolved = resolve_config(method, config, {**arguments, **settings})
         except MissingSetting as missing:
             if missing.name != "judge":
                 raise
@@ -103,8 +103,8 @@ def train(
         from preftune.training import prepared  # slow: it loads torch
 
         require_safety_test(resolved)
-        prepared.train(name, resolved, progress_console())
-        compare_ability(resolved)
+        prepared.train_run(name, resolved, progress_console())
+        measure_forgetting_and_safety(resolved)
         write_report(Path(resolved.output))
     return Run(resolved.output)
 
@@ -158,9 +158,9 @@ class Run:
         Type checkers assume a `Policy`. For a typed reward model, call `preftune.load_reward(run)`.
         """
         from preftune.cli.api.models import load_policy, load_reward
-        from preftune.models.load import is_reward_model, locate
+        from preftune.models.load import is_reward_model, locate_model
 
-        if is_reward_model(locate(str(self.final))):
+        if is_reward_model(locate_model(str(self.final))):
             return load_reward(self)
         return load_policy(self)
 
@@ -169,14 +169,14 @@ class Run:
 
         A reward model is a sequence classifier. A LoRA adapter is merged into its base model.
         """
-        with explained():
+        with translate_errors():
             return load_transformers_model(self.final)
 
     def report(self) -> Path:
         """Regenerate `report.html` and return its path."""
-        from preftune.evaluation.reports.page import write
+        from preftune.evaluation.reports.page import write_run_report
 
-        return write(self.folder)
+        return write_run_report(self.folder)
 
     def __fspath__(self) -> str:
         return str(self.final)
@@ -186,10 +186,12 @@ class Run:
 
     def _repr_html_(self) -> str:
         """Return the summary and the two main charts of the report."""
-        from preftune.evaluation.reports.curves import figures
-        from preftune.evaluation.reports.page import run_sentence
+        from preftune.evaluation.reports.curves import render_metric_charts
+        from preftune.evaluation.reports.page import summarize_run
 
         rows: list[Mapping[str, Any]] = [*self.metrics]
-        charts = "".join(f"<td>{figure.svg}</td>" for figure in figures(rows, self.folder.name) if figure.main)
-        summary = html.escape(run_sentence(self._manifest(), rows))
+        charts = "".join(
+            f"<td>{figure.svg}</td>" for figure in render_metric_charts(rows, self.folder.name) if figure.main
+        )
+        summary = html.escape(summarize_run(self._manifest(), rows))
         return f"<p>{summary} <code>{html.escape(str(self.folder))}</code></p>{charts}"

@@ -13,31 +13,33 @@ from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 
-from preftune.data.facts.pdf import markdown_of_pdf
-from preftune.data.facts.tables import lines_of, row_text
-from preftune.data.formats.file_rows import delimited_cells
-from preftune.data.formats.files import TABLES, table_of
-from preftune.data.formats.workbooks import WORKBOOKS, sheet_cells, sheets
+from preftune.data.facts.pdf import pdf_to_markdown
+from preftune.data.facts.tables import format_row, linearize_table
+from preftune.data.formats.file_rows import read_delimited_cells
+from preftune.data.formats.files import TABLE_SUFFIXES, open_table_source
+from preftune.data.formats.workbooks import WORKBOOK_SUFFIXES, list_workbook_sheets, read_sheet_cells
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.packages import import_package
-from preftune.text import length, read_text
+from preftune.text import count_words, read_text
 
-LONGEST = 30
+MAX_PASSAGE_WORDS = 30
 """Maximum words per passage, as far as its paragraphs allow."""
-_OF_ROWS = (".jsonl", ".json")
-_NAMED = re.compile(r"(?!(?:Sheet|Tabelle|Feuil|Hoja|Foglio|工作表)\s?\d*$).", re.DOTALL)
+_JSON_SUFFIXES = (".jsonl", ".json")
+_CUSTOM_SHEET_NAME = re.compile(r"(?!(?:Sheet|Tabelle|Feuil|Hoja|Foglio|工作表)\s?\d*$).", re.DOTALL)
 """Matches a sheet name that is not a default one."""
-_CELL = re.compile(r"(?<!\\)\|")
-_RULE = re.compile(r"\s*\|?\s*:?-{2,}:?\s*(?:\|\s*:?-+:?\s*)*\|?\s*")
-_SENTENCE = re.compile(r"(?<=[.!?])\s+|(?<=[。！？])")
-_UNSEEN = re.compile(r"<(script|style|head|nav|noscript|template)\b.*?</\1\s*>|<!--.*?-->", re.DOTALL | re.IGNORECASE)
+_CELL_SEPARATOR = re.compile(r"(?<!\\)\|")
+_TABLE_HEADER_RULE = re.compile(r"\s*\|?\s*:?-{2,}:?\s*(?:\|\s*:?-+:?\s*)*\|?\s*")
+_SENTENCE_BOUNDARY = re.compile(r"(?<=[.!?])\s+|(?<=[。！？])")
+_INVISIBLE_HTML = re.compile(
+    r"<(script|style|head|nav|noscript|template)\b.*?</\1\s*>|<!--.*?-->", re.DOTALL | re.IGNORECASE
+)
 _BOLD = re.compile(r"\*\*(.+?)\*\*")
-_LABEL = re.compile(r"\*\*([^*]{1,60}[^*.!?。！？])\*\*")
+_BOLD_HEADING = re.compile(r"\*\*([^*]{1,60}[^*.!?。！？])\*\*")
 """A bold line that is not a sentence. Many people write headings that way."""
-_DOTS = re.compile(r"(?:[ \t]*[.…]){4,}[ \t]*")
+_DOT_LEADERS = re.compile(r"(?:[ \t]*[.…]){4,}[ \t]*")
 """Dot leaders, as between a dish and its price."""
-_POINT = re.compile(r"\n(?=\s*(?:[-*+•]|\d+[.)])\s)")
+_LIST_ITEM_START = re.compile(r"\n(?=\s*(?:[-*+•]|\d+[.)])\s)")
 """The start of a list item."""
 
 
@@ -53,13 +55,13 @@ class Passage:
         return f"{self.heading}:\n{self.text}" if self.heading else self.text
 
 
-def passages(path: Path) -> list[Passage]:
+def read_passages(path: Path) -> list[Passage]:
     """Split a document into passages. Raises `UserError` if it has no text, like a scanned PDF."""
     chunks = list[Passage]()
-    for heading, pieces in _sections(_markdown(path)):
+    for heading, pieces in _split_sections(_file_to_markdown(path)):
         part = list[str]()
         for piece in pieces:
-            if part and length(" ".join([*part, piece])) > LONGEST:
+            if part and count_words(" ".join([*part, piece])) > MAX_PASSAGE_WORDS:
                 chunks.append(Passage(path.name, heading, "\n".join(part)))
                 part = []
             part.append(piece)
@@ -73,29 +75,29 @@ def passages(path: Path) -> list[Passage]:
 
 
 @lru_cache(maxsize=1000)
-def as_now(path: Path, changed: int, size: int) -> list[Passage] | UserError:
+def read_passages_cached(path: Path, changed: int, size: int) -> list[Passage] | UserError:
     """Return a document's passages or its read error, cached by modification time (`changed`) and size."""
     try:
-        return passages(path)
+        return read_passages(path)
     except UserError as error:
         return error
 
 
-def _sections(markdown: str) -> Iterator[tuple[str, list[str]]]:
+def _split_sections(markdown: str) -> Iterator[tuple[str, list[str]]]:
     """Yield each heading with its pieces: paragraphs, list items, sentences of long paragraphs, and table rows."""
     heading = ""
     pieces: list[str] = []
-    for kind, block in groupby(markdown.splitlines(), _kind):
+    for kind, block in groupby(markdown.splitlines(), _classify_line):
         lines = list(block)
         if kind == "heading":
             yield heading, pieces
             heading = lines[-1].strip(" #*:")
             pieces = []
         elif kind == "table":
-            for group, rows in groupby(_rows(lines), itemgetter(0)):
+            for group, rows in groupby(_linearize_markdown_table(lines), itemgetter(0)):
                 if group:
                     yield heading, pieces
-                    yield _joined(heading, group), [text for _, text in rows]
+                    yield _join_headings(heading, group), [text for _, text in rows]
                     pieces = []
                 else:
                     pieces += [text for _, text in rows]
@@ -106,33 +108,33 @@ def _sections(markdown: str) -> Iterator[tuple[str, list[str]]]:
 
 def _split_paragraph(lines: Sequence[str]) -> list[str]:
     """Split a paragraph into its list items, and long items into sentences."""
-    text = _DOTS.sub(" … ", _BOLD.sub(r"\1", "\n".join(lines)))
+    text = _DOT_LEADERS.sub(" … ", _BOLD.sub(r"\1", "\n".join(lines)))
     pieces = []
-    for part in _POINT.split(text):
+    for part in _LIST_ITEM_START.split(text):
         item = " ".join(part.replace("\\|", "|").split())
-        if length(item) > LONGEST:
-            pieces += _SENTENCE.split(item)
+        if count_words(item) > MAX_PASSAGE_WORDS:
+            pieces += _SENTENCE_BOUNDARY.split(item)
         else:
             pieces.append(item)
     return pieces
 
 
-def _kind(line: str) -> str:
+def _classify_line(line: str) -> str:
     line = line.strip()
-    if re.match(r"#{1,6} ", line) or _LABEL.fullmatch(line.rstrip(":")):
+    if re.match(r"#{1,6} ", line) or _BOLD_HEADING.fullmatch(line.rstrip(":")):
         return "heading"
     if line.startswith("|"):
         return "table"
     return "text" if line else ""
 
 
-def _rows(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
+def _linearize_markdown_table(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
     """Linearise a Markdown table into (group, line) pairs. An empty header leaves the column names to be inferred."""
     cells = []
     for line in lines:
         inner = line.strip().removeprefix("|").removesuffix("|")
-        cells.append([cell.replace("\\|", "|").strip() for cell in _CELL.split(inner)])
-    has_header = len(lines) > 1 and bool(_RULE.fullmatch(lines[1]))
+        cells.append([cell.replace("\\|", "|").strip() for cell in _CELL_SEPARATOR.split(inner)])
+    has_header = len(lines) > 1 and bool(_TABLE_HEADER_RULE.fullmatch(lines[1]))
     rows = [cells[0], *cells[2:]] if has_header else cells
     top: list[str] = next(filter(any, rows), [])
     is_bold = all(map(_BOLD.fullmatch, filter(None, top)))
@@ -140,59 +142,59 @@ def _rows(lines: Sequence[str]) -> Iterator[tuple[str, str]]:
     unbolded = []
     for row in rows:
         unbolded.append([_BOLD.sub(r"\1", cell) for cell in row])
-    return lines_of(unbolded, named=named)
+    return linearize_table(unbolded, named=named)
 
 
 # Conversion of each file type to Markdown.
 
 
-def _markdown(path: Path) -> str:
+def _file_to_markdown(path: Path) -> str:
     kind = path.suffix.lower()
-    if kind in WORKBOOKS:
+    if kind in WORKBOOK_SUFFIXES:
         tables = []
-        for sheet in sheets(path):
-            name = sheet if _NAMED.match(sheet) else path.stem
-            tables.append(_table(name, sheet_cells(path, sheet)))
+        for sheet in list_workbook_sheets(path):
+            name = sheet if _CUSTOM_SHEET_NAME.match(sheet) else path.stem
+            tables.append(_table_to_markdown(name, read_sheet_cells(path, sheet)))
         return "\n\n".join(tables)
-    if kind in TABLES:
-        return _table(path.stem, delimited_cells(path, str(path)))
-    if kind in _OF_ROWS:
-        rows = (row_text(row.row.items()) for row in table_of(path).rows() if isinstance(row.row, Mapping))
+    if kind in TABLE_SUFFIXES:
+        return _table_to_markdown(path.stem, read_delimited_cells(path, str(path)))
+    if kind in _JSON_SUFFIXES:
+        rows = (format_row(row.row.items()) for row in open_table_source(path).rows() if isinstance(row.row, Mapping))
         return "\n\n".join([f"# {path.stem}", *rows])
     if kind in _READERS:
         return _READERS[kind](path)
-    known = ", ".join((*_READERS, *TABLES, *_OF_ROWS))
+    known = ", ".join((*_READERS, *TABLE_SUFFIXES, *_JSON_SUFFIXES))
     raise UserError("unknown kind of document", where=str(path), fix=t("Known endings: {endings}", known))
 
 
-def _table(name: str, rows: Iterable[Sequence[str]]) -> str:
+def _table_to_markdown(name: str, rows: Iterable[Sequence[str]]) -> str:
     """Format a table as Markdown text, with a heading for each group of rows."""
     parts = list[str]()
-    for group, lines in groupby(lines_of(rows), itemgetter(0)):
-        parts += [f"# {_joined(name, group)}", *(" ".join(text.split()) for _, text in lines)]
+    for group, lines in groupby(linearize_table(rows), itemgetter(0)):
+        parts += [f"# {_join_headings(name, group)}", *(" ".join(text.split()) for _, text in lines)]
     return "\n\n".join(parts)
 
 
-def _joined(heading: str, group: str) -> str:
+def _join_headings(heading: str, group: str) -> str:
     return ", ".join(filter(None, (heading, group)))
 
 
-def _of_word(path: Path) -> str:
+def _docx_to_markdown(path: Path) -> str:
     mammoth = import_package("mammoth", str(path), "documents")
     with path.open("rb") as file:
         try:
             no_images = mammoth.images.img_element(lambda image: {"src": ""})
-            return _of_html(mammoth.convert_to_html(file, convert_image=no_images).value)
+            return _html_to_markdown(mammoth.convert_to_html(file, convert_image=no_images).value)
         except Exception as error:  # a broken file gives errors of many kinds
             raise UserError(
                 t("not a readable Word file: {error}", error), where=str(path), fix="Save it again as .docx."
             ) from error
 
 
-def _of_html(page: str) -> str:
+def _html_to_markdown(page: str) -> str:
     import_package("lxml", extra="documents")  # reads pages as browsers do
     markdownify = import_package("markdownify", extra="documents")
-    page = _UNSEEN.sub(" ", page).replace("|", "\\|")
+    page = _INVISIBLE_HTML.sub(" ", page).replace("|", "\\|")
     plain = {
         "escape_asterisks": False,
         "escape_underscores": False,
@@ -203,8 +205,8 @@ def _of_html(page: str) -> str:
 
 
 _READERS: Mapping[str, Callable[[Path], str]] = {
-    ".docx": _of_word,
-    ".pdf": markdown_of_pdf,
-    **dict.fromkeys((".html", ".htm"), lambda path: _of_html(read_text(path))),
+    ".docx": _docx_to_markdown,
+    ".pdf": pdf_to_markdown,
+    **dict.fromkeys((".html", ".htm"), lambda path: _html_to_markdown(read_text(path))),
     **dict.fromkeys((".txt", ".md", ".markdown", ".rst", ".yml", ".yaml"), read_text),
 }

@@ -4,12 +4,12 @@
 """
 
 from preftune.config.choices import OnError
-from preftune.data.dataset import Dataset, Dropped
+from preftune.data.dataset import Dataset, DroppedRow
 from preftune.data.formats.identity import prompt_key, split_by_prompt
 from preftune.data.formats.order import strict_pairs
 from preftune.data.formats.reader import read, read_prompts
 from preftune.data.formats.table import FORMATS, PROMPT_FORMATS
-from preftune.data.formats.writers import TARGETS, Written, writable, write
+from preftune.data.formats.writers import TARGETS, WriteReport, require_writable_path, write
 from preftune.data.reasons import REASONS
 from preftune.data.tables.columns import Columns
 
@@ -20,14 +20,14 @@ __all__ = [
     "TARGETS",
     "Columns",
     "Dataset",
-    "Dropped",
+    "DroppedRow",
     "OnError",
-    "Written",
+    "WriteReport",
     "prompt_key",
     "read",
     "read_prompts",
+    "require_writable_path",
     "split_by_prompt",
     "strict_pairs",
-    "writable",
     "write",
 ]

@@ -6,36 +6,36 @@ import re
 from collections.abc import Mapping, Sequence
 from string import ascii_uppercase
 
-from preftune.data.formats.fields import Row, example, judged, need, need_list
-from preftune.data.formats.turns import prompt_of, response_of
+from preftune.data.formats.fields import Row, attach_scores_and_ranks, build_example, require_fields, require_list
+from preftune.data.formats.turns import parse_prompt_value, parse_response
 from preftune.data.reasons import RowError
 from preftune.data.records import Example
-from preftune.data.tables.names import LETTERS, column_names, plain_name
+from preftune.data.tables.names import LETTERS, column_names, normalise_name
 
 _LETTERS = tuple(ascii_uppercase)
 
 
-def multiple_choice(row: Row) -> Example:
+def parse_multiple_choice(row: Row) -> Example:
     """Parse a multiple-choice row.
 
     BIG-bench has `input` and `target_scores` (a score per answer), or on the Hub `targets` with `choices` and `labels`.
     """
-    if column := _listed_choices(row):
-        return _answer_key(row, column)
-    if columns := _choices(row):
-        return _choice_columns(row, columns)
-    (prompt,) = need(row, "input")
+    if column := _find_choice_list_column(row):
+        return _parse_choice_list(row, column)
+    if columns := _find_choice_columns(row):
+        return _parse_choice_columns(row, columns)
+    (prompt,) = require_fields(row, "input")
     scores = row.get("target_scores")
     if scores is None:
-        choices, labels = need(row["targets"], "choices", "labels")
-        scores = dict(zip(need_list(choices, "choices"), need_list(labels, "labels")))
+        choices, labels = require_fields(row["targets"], "choices", "labels")
+        scores = dict(zip(require_list(choices, "choices"), require_list(labels, "labels")))
     if not isinstance(scores, Mapping):
         raise RowError("wrong_type", f"target_scores is a {type(scores).__name__}, not an object")
-    responses = judged(list(map(response_of, scores)), scores=list(scores.values()))
-    return example(row, prompt_of(prompt), responses, ("input", "target_scores", "targets"))
+    responses = attach_scores_and_ranks(list(map(parse_response, scores)), scores=list(scores.values()))
+    return build_example(row, parse_prompt_value(prompt), responses, ("input", "target_scores", "targets"))
 
 
-def _listed_choices(row: Row) -> str | None:
+def _find_choice_list_column(row: Row) -> str | None:
     """Return the column that lists all choices, if there is one."""
     choices, options = row.get("choices"), row.get("options")
     if isinstance(choices, list) or (isinstance(choices, Mapping) and {"text", "label"} <= choices.keys()):
@@ -43,13 +43,13 @@ def _listed_choices(row: Row) -> str | None:
     if (
         isinstance(options, list)
         and all(isinstance(text, str) for text in options)
-        and _right_choice(row, options) is not None
+        and _find_correct_choice(row, options) is not None
     ):
         return "options"
     return None
 
 
-def _right_choice(row: Row, texts: Sequence[str], names: Sequence[str] = _LETTERS) -> int | None:
+def _find_correct_choice(row: Row, texts: Sequence[str], names: Sequence[str] = _LETTERS) -> int | None:
     """Return the index of the correct choice, which the answer gives by letter, text or 0-based index; else None."""
     key = row.get("answer", row.get("answerKey"))
     for spellings in (names[: len(texts)], texts):
@@ -59,7 +59,7 @@ def _right_choice(row: Row, texts: Sequence[str], names: Sequence[str] = _LETTER
     return key if key in range(len(texts)) else None
 
 
-def _answer_key(row: Row, column: str) -> Example:
+def _parse_choice_list(row: Row, column: str) -> Example:
     """Parse MMLU (`choices` and `answer`), MMLU-Pro (`options`) or ARC (`choices` with `text` and `label`)."""
     choices = row[column]
     if isinstance(choices, Mapping):
@@ -68,18 +68,18 @@ def _answer_key(row: Row, column: str) -> Example:
     else:
         texts = choices
         names = _LETTERS
-    correct = _right_choice(row, texts, names)
+    correct = _find_correct_choice(row, texts, names)
     if correct is None:
         raise RowError("no_winner", f"the right answer is {row.get('answer', row.get('answerKey'))!r}")
-    return _quiz(row, "question", texts, correct, (column, "answer", "answerKey"))
+    return _build_quiz(row, "question", texts, correct, (column, "answer", "answerKey"))
 
 
-def _quiz(row: Row, prompt_column: str, texts: Sequence[str], correct: int, used: Sequence[str]) -> Example:
+def _build_quiz(row: Row, prompt_column: str, texts: Sequence[str], correct: int, used: Sequence[str]) -> Example:
     """Build a record in which the correct choice has score 1 and the others 0."""
     scores = [float(index == correct) for index in range(len(texts))]
-    responses = judged(list(map(response_of, texts)), scores=scores)
-    prompt = prompt_of(*need(row, prompt_column))
-    return example(row, prompt, responses, (prompt_column, *used), reference_answer=texts[correct])
+    responses = attach_scores_and_ranks(list(map(parse_response, texts)), scores=scores)
+    prompt = parse_prompt_value(*require_fields(row, prompt_column))
+    return build_example(row, prompt, responses, (prompt_column, *used), reference_answer=texts[correct])
 
 
 _CHOICE = re.compile(r"(?:(?:answer_)?(?:choice|option)_?)?([a-h]|(?<=\D)\d)")
@@ -87,59 +87,61 @@ _KEY = re.compile(r"(?:(?:answer_)?(?:choice|option)_?)?([a-h]|\d)(?:_0)?")
 """The right answer by its letter, its number (1.0 in some spreadsheets) or its column."""
 
 
-def _choices(row: Row) -> dict[str, str]:
+def _find_choice_columns(row: Row) -> dict[str, str]:
     """Return columns such as `choice_1`, `option b` or `C`, keyed by their number or letter."""
     columns = {}
     for name in sorted(row):
-        match = _CHOICE.fullmatch(plain_name(name))
+        match = _CHOICE.fullmatch(normalise_name(name))
         if match:
             columns[match[1]] = name
     return columns
 
 
-def _key_column(row: Row) -> str | None:
-    return next((name for name in row if plain_name(name) in column_names("right_choice")), None)
+def _find_answer_key_column(row: Row) -> str | None:
+    return next((name for name in row if normalise_name(name) in column_names("right_choice")), None)
 
 
-def names_choice(row: Row) -> bool:
+def has_answer_key(row: Row) -> bool:
     """Return whether the row has choice columns and an answer that names or repeats one of them."""
-    column = _key_column(row)
-    choices = _choices(row)
+    column = _find_answer_key_column(row)
+    choices = _find_choice_columns(row)
     if column is None or len(choices) < 2:
         return False
     answer = str(row[column]).strip()
-    key = _KEY.fullmatch(plain_name(answer))
+    key = _KEY.fullmatch(normalise_name(answer))
     # Columns `a` and `b` may be operands in the question, and then 4 is an ordinary answer.
     if all(len(name) == 1 for name in choices.values()):
         return key is not None and key[1] in choices
     return key is not None or answer in (str(row[choice]).strip() for choice in choices.values())
 
 
-def _choice_columns(row: Row, columns: Mapping[str, str]) -> Example:
+def _parse_choice_columns(row: Row, columns: Mapping[str, str]) -> Example:
     """Parse `question, choice_1, choice_2, answer`, where the answer is the number, letter or text of a choice."""
     prompt_column = "question" if "question" in row else "prompt"
-    column = _key_column(row) or "answer"
-    (answer,) = need(row, column)
+    column = _find_answer_key_column(row) or "answer"
+    (answer,) = require_fields(row, column)
     texts = {name: str(row[choice]).strip() for name, choice in columns.items() if row[choice] not in (None, "")}
     key = str(answer).strip()
     choice_name = ""
     if not key.startswith("-"):
-        choice_name = _KEY.sub(r"\1", plain_name(key))
+        choice_name = _KEY.sub(r"\1", normalise_name(key))
     if choice_name not in columns:
         choice_name = dict(zip(LETTERS, columns, strict=False)).get(choice_name, choice_name)  # B is choice 2
     matches = {name for name, text in texts.items() if name == choice_name or text == key}
     if len(matches) != 1:  # 0 for the choices 1 and 2, or one choice's number that is another's text
         raise RowError("unclear_verdict", f"{column} is {key!r}; the choices are {', '.join(columns)}")
-    return _quiz(row, prompt_column, [*texts.values()], [*texts].index(matches.pop()), (column, *columns.values()))
+    return _build_quiz(
+        row, prompt_column, [*texts.values()], [*texts].index(matches.pop()), (column, *columns.values())
+    )
 
 
 def is_multiple_choice(row: Row) -> bool:
     """Return whether the row has one of the supported multiple-choice layouts."""
     targets = row.get("targets")
-    if "question" in row and _listed_choices(row) and ("answer" in row or "answerKey" in row):
+    if "question" in row and _find_choice_list_column(row) and ("answer" in row or "answerKey" in row):
         return True
-    if ("question" in row or "prompt" in row) and names_choice(row):
-        return {"response", "completion", "output"}.isdisjoint(row) or not {*map(plain_name, row)}.issuperset("ab")
+    if ("question" in row or "prompt" in row) and has_answer_key(row):
+        return {"response", "completion", "output"}.isdisjoint(row) or not {*map(normalise_name, row)}.issuperset("ab")
     return "input" in row and (
         "target_scores" in row or (isinstance(targets, Mapping) and {"choices", "labels"} <= targets.keys())
     )

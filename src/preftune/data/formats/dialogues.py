@@ -9,90 +9,92 @@ from itertools import chain, islice, pairwise
 from typing import Any, NamedTuple
 
 from preftune.data.formats.file_rows import SourceRow
-from preftune.data.formats.transcripts import ROLES, is_speaker, is_text, role_in
+from preftune.data.formats.transcripts import ROLES, is_message_column, is_speaker_column, parse_role_cell
 from preftune.data.reasons import RowError
-from preftune.data.tables.columns import Columns, Table, as_option
-from preftune.data.tables.dates import Dates, UnclearTime, dates_in, order_of
-from preftune.data.tables.judgements import of_one
-from preftune.data.tables.names import column_names, plain_name, read_name
+from preftune.data.tables.columns import Columns, Table, format_columns_option
+from preftune.data.tables.dates import DateFormat, UnclearTime, argsort_times, detect_date_format
+from preftune.data.tables.judgements import find_response_annotations
+from preftune.data.tables.names import column_names, normalise_name, parse_column_name
 from preftune.data.tables.questions import Note
 from preftune.data.tables.reading import read_table
 from preftune.data.tables.values import is_missing, number_or_none
 from preftune.errors import UserError
 from preftune.language import t
 
-_ROWS = 50
+_SAMPLE_ROWS = 50
 """The number of rows inspected to decide whether prompts are omitted on purpose."""
-_OFTEN = 0.2
+_MIN_EMPTY_PROMPT_SHARE = 0.2
 """If at least this share of rows has no prompt, it is omitted on purpose and not by mistake."""
-_LONGEST = 1000
+_MAX_QUESTIONS = 1000
 """More questions than this with the same id are not a conversation, but those of a day or a project."""
-_IN_TREES = {"message_id", "parent_id", "text", "role"}
+_OASST_COLUMNS = {"message_id", "parent_id", "text", "role"}
 """Columns of Open Assistant's messages (`OpenAssistant/oasst1`)."""
-_JUDGED = ("score", "label", "rank")
-_NUMBER_BEHIND = re.compile("_(?:id|number)$")
+_ANNOTATION_FIELDS = ("score", "label", "rank")
+_ID_SUFFIX = re.compile("_(?:id|number)$")
 _NUMBER_OF_TURN = re.compile(rf"(?:{'|'.join(column_names('turn_of'))})?_?(?:{'|'.join(column_names('turn_number'))})")
 """Names of the column with the turn number."""
 
 
-def joined_turns(
+def join_related_rows(
     rows: Iterator[SourceRow], columns: Columns, *, every: bool = False
 ) -> tuple[Iterator[SourceRow], list[str]]:
     """Join the rows that form one record, and return the rows with notices about the joining. Other rows are unchanged.
 
     Each annotated answer ends a record; with `every`, each answer does. `columns` is the user's column mapping.
     """
-    first_rows = list(islice(rows, _ROWS))
+    first_rows = list(islice(rows, _SAMPLE_ROWS))
     rows = chain(first_rows, rows)
     sample = _readable_rows(first_rows)
-    prompt_column = _with_prompts_above(sample, columns)
+    prompt_column = _find_fill_down_column(sample, columns)
     if prompt_column is not None:
-        return _filled(rows, prompt_column), [t("Where {column!r} is empty, the one above counts.", prompt_column)]
+        return _fill_down(rows, prompt_column), [t("Where {column!r} is empty, the one above counts.", prompt_column)]
     if not sample or "prompt" in columns:  # then each row is a separate record
         return rows, []
-    if sample[0].keys() >= _IN_TREES:
-        return _trees(rows), ["Each row is a message. A first one and the ranked replies to it are a record."]
-    places = _places_in(sample[0])
+    if sample[0].keys() >= _OASST_COLUMNS:
+        return _build_oasst_trees(rows), [
+            "Each row is a message. A first one and the ranked replies to it are a record."
+        ]
+    places = _find_conversation_columns(sample[0])
     if places is None:
         return rows, []
-    if message := _message(sample[0]):
+    if message := _find_message_columns(sample[0]):
         speaker, text = message
         table = list(rows)
         answers = [row for row in _readable_rows(table) if _is_answer(row, speaker)]
-        annotations = _judgements(answers, columns)
+        annotations = _find_annotation_columns(answers, columns)
         about = "Each row is a turn ({speaker}: {text}). Those with the same {conversation!r} are one conversation."
-        conversations, order_notices = _in_order(table, places, strict=True)
+        conversations, order_notices = _sort_conversations(table, places, strict=True)
         lines = [t(about, speaker, text, places.conversation), *order_notices]
         used = {places.time, places.number, speaker, text}
-        return _of_turns(conversations, used, speaker, text, annotations, every=every), lines
-    exchange_columns = _user_and_assistant(sample, columns)
+        return _join_turn_rows(conversations, used, speaker, text, annotations, every=every), lines
+    exchange_columns = _find_exchange_columns(sample, columns)
     if exchange_columns is None:
         return rows, []
     table = list(rows)
-    if not _go_on(table, places, exchange_columns):
+    if not _has_follow_up_questions(table, places, exchange_columns):
         return iter(table), []
-    per_answer = every or bool(_judgements(_readable_rows(table), columns))
+    per_answer = every or bool(_find_annotation_columns(_readable_rows(table), columns))
     unjoined = dict(zip(("prompt", "completion"), exchange_columns, strict=True))
     about = "Rows with the same {conversation!r} are one conversation. If each stands for itself, add {option}."
-    conversations, order_notices = _in_order(table, places, strict=False)
-    lines = [Note(t(about, places.conversation, as_option(unjoined)), unjoined), *order_notices]
-    return _of_exchanges(conversations, places, exchange_columns, per_answer=per_answer), lines
+    conversations, order_notices = _sort_conversations(table, places, strict=False)
+    lines = [Note(t(about, places.conversation, format_columns_option(unjoined)), unjoined), *order_notices]
+    return _join_exchange_rows(conversations, places, exchange_columns, per_answer=per_answer), lines
 
 
 def _readable_rows(rows: Iterable[SourceRow]) -> list[Mapping[str, Any]]:
     return [row for _, row in rows if isinstance(row, Mapping)]
 
 
-def _judgements(answers: Sequence[Mapping[str, Any]], columns: Columns) -> set[str]:
+def _find_annotation_columns(answers: Sequence[Mapping[str, Any]], columns: Columns) -> set[str]:
     """Return the columns with scores, labels or ranks of the answers."""
-    named = {column for field, column in columns.items() if field in _JUDGED}
-    return named | {*of_one(Table(answers, {})).columns.values()}
+    named = {column for field, column in columns.items() if field in _ANNOTATION_FIELDS}
+    return named | {*find_response_annotations(Table(answers, {})).columns.values()}
 
 
 # --- prompts that are written once, above the rows of their further responses -----------------------------------------
 
 
-def _with_prompts_above(table: Sequence[Mapping[str, Any]], columns: Columns) -> str | None:
+def _find_fill_down_column(table: Sequence[Mapping[str, Any]], columns: Columns) -> str | None:
     """Return the prompt column if its empty cells repeat the prompt above.
 
     Only ranks show that responses belong together: otherwise an empty prompt may be intended, for free writing.
@@ -100,26 +102,28 @@ def _with_prompts_above(table: Sequence[Mapping[str, Any]], columns: Columns) ->
     if "prompt" in columns:
         candidates = [columns["prompt"]]
     else:
-        candidates = [name for name in chain(*table[:1]) if read_name(name).role == "prompt"]
+        candidates = [name for name in chain(*table[:1]) if parse_column_name(name).role == "prompt"]
     if len(candidates) != 1:
         return None
     column = candidates[0]
-    if not table[0].get(column) or sum(_continues(row, column) for row in table) < _OFTEN * len(table):
+    if not table[0].get(column) or sum(
+        _continues_prompt_above(row, column) for row in table
+    ) < _MIN_EMPTY_PROMPT_SHARE * len(table):
         return None
-    has_ranks = "rank" in {*columns, *of_one(Table(table, {})).columns}
+    has_ranks = "rank" in {*columns, *find_response_annotations(Table(table, {})).columns}
     return column if has_ranks else None
 
 
-def _continues(row: Mapping[str, Any], column: str) -> bool:
+def _continues_prompt_above(row: Mapping[str, Any], column: str) -> bool:
     return row.get(column) == "" and not all(map(is_missing, row.values()))
 
 
-def _filled(rows: Iterator[SourceRow], column: str) -> Iterator[SourceRow]:
+def _fill_down(rows: Iterator[SourceRow], column: str) -> Iterator[SourceRow]:
     above = ""
     for where, row in rows:
         if isinstance(row, Mapping):
             above = row.get(column) or above
-            if _continues(row, column):
+            if _continues_prompt_above(row, column):
                 row = {**row, column: above}
         yield SourceRow(where, row)
 
@@ -127,7 +131,7 @@ def _filled(rows: Iterator[SourceRow], column: str) -> Iterator[SourceRow]:
 # --- the rows of a conversation and their order -----------------------------------------------------------------------
 
 
-class _Places(NamedTuple):
+class _ConversationColumns(NamedTuple):
     """The columns with a row's conversation id and its position in the conversation."""
 
     conversation: str
@@ -135,11 +139,11 @@ class _Places(NamedTuple):
     number: str | None
 
 
-def _places_in(row: Mapping[str, Any]) -> _Places | None:
+def _find_conversation_columns(row: Mapping[str, Any]) -> _ConversationColumns | None:
     """Return the conversation columns of a table; None if it has no conversations."""
-    names = {column: plain_name(column) for column in row}
+    names = {column: normalise_name(column) for column in row}
     conversation = next(
-        (column for column, name in names.items() if _NUMBER_BEHIND.sub("", name) in column_names("conversation")), None
+        (column for column, name in names.items() if _ID_SUFFIX.sub("", name) in column_names("conversation")), None
     )
     if conversation is None or not isinstance(row[conversation], str | int | float):
         return None
@@ -150,10 +154,10 @@ def _places_in(row: Mapping[str, Any]) -> _Places | None:
         column for column, name in names.items() if name in column_names("turn") or _NUMBER_OF_TURN.fullmatch(name)
     )
     number = next((column for column in numbered if number_or_none(row[column]) is not None), None)
-    return _Places(conversation, time, number)
+    return _ConversationColumns(conversation, time, number)
 
 
-def _conversations(rows: Iterable[SourceRow], places: _Places) -> Iterator[list[SourceRow]]:
+def _group_by_conversation(rows: Iterable[SourceRow], places: _ConversationColumns) -> Iterator[list[SourceRow]]:
     """Yield the rows of each conversation in file order. Unreadable rows come first, one at a time."""
     together: dict[str, list[SourceRow]] = {}
     for source in rows:
@@ -166,19 +170,21 @@ def _conversations(rows: Iterable[SourceRow], places: _Places) -> Iterator[list[
     yield from together.values()
 
 
-def _in_order(rows: Sequence[SourceRow], places: _Places, *, strict: bool) -> tuple[list[list[SourceRow]], list[str]]:
+def _sort_conversations(
+    rows: Sequence[SourceRow], places: _ConversationColumns, *, strict: bool
+) -> tuple[list[list[SourceRow]], list[str]]:
     """Return the conversations, each sorted by turn number or time if it has any, and notices.
 
     Where times are unclear the file order is kept, with a notice. With `strict`, ambiguous dates raise UserError.
     """
-    dates = Dates()
+    dates = DateFormat()
     if places.time:
-        dates = dates_in(row.get(places.time) for _, row in rows if isinstance(row, Mapping))
+        dates = detect_date_format(row.get(places.time) for _, row in rows if isinstance(row, Mapping))
     ordered: list[list[SourceRow]] = []
     lines: list[str] = []
-    for turns in _conversations(rows, places):
+    for turns in _group_by_conversation(rows, places):
         try:
-            ordered.append([turns[index] for index in _order(turns, places, dates)])
+            ordered.append([turns[index] for index in _order_turns(turns, places, dates)])
         except UnclearTime as error:
             if error.two_ways and strict:
                 what = t("the dates can be read in two ways, such as {date!r}", error.text)
@@ -189,7 +195,7 @@ def _in_order(rows: Sequence[SourceRow], places: _Places, *, strict: bool) -> tu
     return ordered, lines[:1]
 
 
-def _order(turns: Sequence[SourceRow], places: _Places, dates: Dates) -> Sequence[int]:
+def _order_turns(turns: Sequence[SourceRow], places: _ConversationColumns, dates: DateFormat) -> Sequence[int]:
     """Return the indices of a conversation's rows in chronological order."""
     if places.number:
         numbers = [number_or_none(turn.row.get(places.number)) for turn in turns]
@@ -198,14 +204,14 @@ def _order(turns: Sequence[SourceRow], places: _Places, dates: Dates) -> Sequenc
     if places.time and len(turns) > 1:
         times = [turn.row.get(places.time) for turn in turns]
         if not all(map(is_missing, times)):
-            return order_of(times, dates)
+            return argsort_times(times, dates)
     return range(len(turns))
 
 
 # --- one turn in a row, as chat programs export them ------------------------------------------------------------------
 
 
-def _trees(rows: Iterable[SourceRow]) -> Iterator[SourceRow]:
+def _build_oasst_trees(rows: Iterable[SourceRow]) -> Iterator[SourceRow]:
     """Yield each first message with its replies, in the shape of Open Assistant's trees."""
     openings: list[SourceRow] = []
     replies: dict[Any, list[Any]] = {}
@@ -220,20 +226,20 @@ def _trees(rows: Iterable[SourceRow]) -> Iterator[SourceRow]:
         yield SourceRow(where, {"prompt": {**row, "replies": replies.get(row.get("message_id"), [])}})
 
 
-def _message(row: Mapping[str, Any]) -> tuple[str, str] | None:
+def _find_message_columns(row: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return the role and text columns of a turn; None for other tables, such as reply trees or named speakers."""
-    text = next((name for name in row if is_text(name)), None)
-    speaker = next((name for name in row if is_speaker(name) and role_in(row[name]) in ROLES), None)
+    text = next((name for name in row if is_message_column(name)), None)
+    speaker = next((name for name in row if is_speaker_column(name) and parse_role_cell(row[name]) in ROLES), None)
     if speaker is None or text is None or "parent_id" in row:
         return None
     return speaker, text
 
 
 def _is_answer(row: Mapping[str, Any], speaker: str) -> bool:
-    return ROLES.get(role_in(row.get(speaker))) == "assistant"
+    return ROLES.get(parse_role_cell(row.get(speaker))) == "assistant"
 
 
-def _of_turns(
+def _join_turn_rows(
     conversations: Iterable[list[SourceRow]],
     used: Set[str | None],
     speaker: str,
@@ -256,7 +262,7 @@ def _of_turns(
             learned = {index for index in answers if index <= previous_end}  # each answer is trained on once
             messages = []
             for index, turn in enumerate(turns[: end + 1]):
-                message = {"role": role_in(turn.row.get(speaker)), "content": turn.row.get(text)}
+                message = {"role": parse_role_cell(turn.row.get(speaker)), "content": turn.row.get(text)}
                 if index in learned:
                     message["weight"] = 0
                 messages.append(message)
@@ -280,7 +286,7 @@ def _has_any_value(row: Mapping[str, Any], columns: Iterable[str]) -> bool:
 # --- a question and its answer in each row: `conversation_id, user, assistant` ----------------------------------------
 
 
-def _user_and_assistant(rows: Sequence[Mapping[str, Any]], columns: Columns) -> tuple[str, str] | None:
+def _find_exchange_columns(rows: Sequence[Mapping[str, Any]], columns: Columns) -> tuple[str, str] | None:
     """Return the columns with the user's and the assistant's text, unless the rows already have a `history`."""
     if {"user", "assistant"} <= columns.keys():
         return columns["user"], columns["assistant"]
@@ -289,21 +295,29 @@ def _user_and_assistant(rows: Sequence[Mapping[str, Any]], columns: Columns) -> 
     answer = table.columns.get("completion")
     if not question or not answer:
         return None
-    if read_name(question).says("user") and read_name(answer).says("assistant") and "history" not in rows[0]:
+    if (
+        parse_column_name(question).has_meaning("user")
+        and parse_column_name(answer).has_meaning("assistant")
+        and "history" not in rows[0]
+    ):
         return question, answer
     return None
 
 
-def _go_on(rows: Sequence[SourceRow], places: _Places, columns: tuple[str, str]) -> bool:
+def _has_follow_up_questions(rows: Sequence[SourceRow], places: _ConversationColumns, columns: tuple[str, str]) -> bool:
     """Return whether some conversation has several different questions."""
     with_id = [row for row in _readable_rows(rows) if not is_missing(row.get(places.conversation))]
     questions = {(str(row[places.conversation]), str(row.get(columns[0]))) for row in with_id}
     counts = Counter(conversation for conversation, _ in questions)
-    return 1 < max(counts.values(), default=0) <= _LONGEST
+    return 1 < max(counts.values(), default=0) <= _MAX_QUESTIONS
 
 
-def _of_exchanges(
-    conversations: Iterable[list[SourceRow]], places: _Places, columns: tuple[str, str], *, per_answer: bool
+def _join_exchange_rows(
+    conversations: Iterable[list[SourceRow]],
+    places: _ConversationColumns,
+    columns: tuple[str, str],
+    *,
+    per_answer: bool,
 ) -> Iterator[SourceRow]:
     """Yield one row per conversation, or one `per_answer`, with the earlier turns as `history`."""
     marks = {"weight": 0} if per_answer else {}  # each answer is trained on only in the record that it ends

@@ -12,24 +12,24 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from preftune.data.formats import cells
-from preftune.data.formats.documents import as_conversation, rows_in
+from preftune.data.formats.documents import api_log_to_conversation, extract_json_rows
 from preftune.data.formats.tools import without_nulls
-from preftune.data.formats.transcripts import conversation_in
-from preftune.data.images import portable
+from preftune.data.formats.transcripts import parse_text_conversation
+from preftune.data.images import encode_image_object
 from preftune.data.reasons import RowError
 from preftune.data.tables.values import are_turns
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.text import ENCODINGS, written_in
+from preftune.text import ENCODINGS, detect_file_encoding
 
 _ENDINGS = (".jsonl", ".json", ".ndjson", ".csv", ".tsv")
-WRITTEN = (*_ENDINGS, *(f"{ending}.gz" for ending in _ENDINGS))
-SUFFIXES = (*WRITTEN, ".parquet", ".arrow")
-TEXT = (".txt",)
+TEXT_DATA_SUFFIXES = (*_ENDINGS, *(f"{ending}.gz" for ending in _ENDINGS))
+SUFFIXES = (*TEXT_DATA_SUFFIXES, ".parquet", ".arrow")
+PROMPT_FILE_SUFFIXES = (".txt",)
 """Files with one prompt a line."""
 LARGEST_ROW = 64 << 20
-MOST_COLUMNS = 2_000
-DEEPEST = 100
+MAX_ROW_COLUMNS = 2_000
+MAX_ROW_DEPTH = 100
 """The maximum nesting of lists and objects in a row."""
 LARGEST_WHOLE = 4 << 30
 """The limit for files that are read at once: JSON documents, tables, workbooks. JSON lines and Parquet have none."""
@@ -50,40 +50,40 @@ class SourceRow(NamedTuple):
     row: Any
 
 
-def reader_of(path: Path) -> Callable[[Path, str], Iterator[SourceRow]]:
+def get_file_reader(path: Path) -> Callable[[Path, str], Iterator[SourceRow]]:
     """Return the reader for a file's suffix. For .json and .jsonl the content decides between JSON and JSON lines."""
     ending = path.name.lower().removesuffix(".gz").rpartition(".")[2]
     readers: dict[str, Callable[[Path, str], Iterator[SourceRow]]] = {
-        "parquet": parquet,
-        "arrow": arrow,
-        "csv": delimited,
-        "tsv": delimited,
-        "txt": prompts,
+        "parquet": read_parquet_file,
+        "arrow": read_arrow_file,
+        "csv": read_delimited_file,
+        "tsv": read_delimited_file,
+        "txt": read_text_prompts,
     }
-    return readers.get(ending, json_file)
+    return readers.get(ending, read_json_file)
 
 
-def prompts(path: Path, name: str) -> Iterator[SourceRow]:
+def read_text_prompts(path: Path, name: str) -> Iterator[SourceRow]:
     """Read a .txt file with one prompt per line, or with a table."""
-    text = _text(path, name)
-    if cells.is_table(text):
-        yield from delimited(path, name)
+    text = _read_text(path, name)
+    if cells.has_table_header(text):
+        yield from read_delimited_file(path, name)
         return
-    if conversation_in(text) or _CHAT.match(text):
+    if parse_text_conversation(text) or _CHAT.match(text):
         fix = "Write a table: prompt and response in a row, or conversation, sender (user or assistant) and message"
         raise UserError("this is a conversation, and not one prompt a line", where=name, fix=fix)
     for number, line in enumerate(re.split(r"\r\n|\n|\r", text), 1):
         if line.strip():
-            yield SourceRow(f"{name}:{number}", sound({"prompt": line.strip()}))
+            yield SourceRow(f"{name}:{number}", validate_row({"prompt": line.strip()}))
 
 
-def _open(path: Path) -> IO[bytes]:
+def _open_as_utf8(path: Path) -> IO[bytes]:
     """Open a text file transcoded to UTF-8. Invalid bytes are preserved, so that their rows can be reported."""
-    encoding = _encoding(path, path.stat().st_mtime_ns)
+    encoding = _detect_encoding(path, path.stat().st_mtime_ns)
     if encoding.startswith("utf-8"):
-        return _raw(path)
-    with _raw(path) as file:
-        content = _whole(file, str(path))
+        return _open_binary(path)
+    with _open_binary(path) as file:
+        content = _read_whole_file(file, str(path))
     try:
         text = content.decode(encoding, errors="strict" if encoding.startswith("utf-16") else "surrogateescape")
     except UnicodeError:
@@ -93,17 +93,17 @@ def _open(path: Path) -> IO[bytes]:
     return io.BytesIO(text.encode(errors="surrogateescape"))
 
 
-def guessed_encoding(path: Path) -> str:
+def guess_legacy_encoding(path: Path) -> str:
     """Return the guessed encoding (a key of ENCODINGS) of a non-Unicode text file; "" for all other files."""
-    if not path.name.lower().endswith((*TEXT, *WRITTEN)):
+    if not path.name.lower().endswith((*PROMPT_FILE_SUFFIXES, *TEXT_DATA_SUFFIXES)):
         return ""
-    encoding = _encoding(path, path.stat().st_mtime_ns)
+    encoding = _detect_encoding(path, path.stat().st_mtime_ns)
     return "" if encoding.startswith("utf") else encoding
 
 
-def about_encoding(path: Path, name: str) -> tuple[str, ...]:
+def describe_encoding(path: Path, name: str) -> tuple[str, ...]:
     """Return a notice if a text file is not in Unicode."""
-    encoding = guessed_encoding(path)
+    encoding = guess_legacy_encoding(path)
     if not encoding:
         return ()
     text = "{name} is read as {encoding}. If letters are wrong, save it as UTF-8."
@@ -111,13 +111,13 @@ def about_encoding(path: Path, name: str) -> tuple[str, ...]:
 
 
 @lru_cache(maxsize=64)
-def _encoding(path: Path, mtime_ns: int) -> str:
+def _detect_encoding(path: Path, mtime_ns: int) -> str:
     """Detect a file's encoding. `mtime_ns` only invalidates the cache."""
-    with _raw(path) as file:
-        return written_in(file)
+    with _open_binary(path) as file:
+        return detect_file_encoding(file)
 
 
-def _whole(file: IO[bytes], name: str) -> bytes:
+def _read_whole_file(file: IO[bytes], name: str) -> bytes:
     """Read all bytes of a file. Raises UserError if they exceed the limit after decompression."""
     content = file.read(LARGEST_WHOLE + 1)
     if len(content) > LARGEST_WHOLE:
@@ -129,27 +129,27 @@ def _whole(file: IO[bytes], name: str) -> bytes:
     return content
 
 
-def _raw(path: Path) -> IO[bytes]:
+def _open_binary(path: Path) -> IO[bytes]:
     if path.name.lower().endswith(".gz"):
         return gzip.open(path, "rb")  # type: ignore[return-value]
     return path.open("rb")
 
 
-def json_file(path: Path, name: str) -> Iterator[SourceRow]:
+def read_json_file(path: Path, name: str) -> Iterator[SourceRow]:
     """Read a JSON document or JSON lines, whichever the file holds."""
-    with _open(path) as file:
+    with _open_as_utf8(path) as file:
         start = file.read(4096)
     first = start.removeprefix(_BOM).lstrip()[:1]
     lines_by_name = path.name.lower().removesuffix(".gz").endswith(".jsonl")
     if first == b"[" or (first == b"{" and not lines_by_name and not _has_object_lines(path)):
-        yield from _document(path, name)
+        yield from _read_json_document(path, name)
     else:
-        yield from _lines(path, name)
+        yield from _read_json_lines(path, name)
 
 
 def _has_object_lines(path: Path) -> bool:
     """Return whether a .json file holds JSON lines: its first line is a whole (or broken) object, and more follow."""
-    with _open(path) as file:
+    with _open_as_utf8(path) as file:
         lines = (line for line in file if line.removeprefix(_BOM).strip())
         first = next(lines)
         second = next(lines, None)
@@ -159,9 +159,9 @@ def _has_object_lines(path: Path) -> bool:
         return not first.rstrip().endswith((b"{", b"[", b","))  # a pretty-printed document breaks its lines there
 
 
-def _lines(path: Path, name: str) -> Iterator[SourceRow]:
+def _read_json_lines(path: Path, name: str) -> Iterator[SourceRow]:
     """Read JSON lines, skipping blank ones. Only \\n ends a line: U+2028 and similar characters are text."""
-    with _open(path) as file:
+    with _open_as_utf8(path) as file:
         for number, line in enumerate(iter(lambda: file.readline(LARGEST_ROW + 1), b""), 1):
             where = f"{name}:{number}"
             if len(line) > LARGEST_ROW:
@@ -173,12 +173,12 @@ def _lines(path: Path, name: str) -> Iterator[SourceRow]:
             if number == 1:
                 line = line.removeprefix(_BOM)
             if line.strip():
-                yield SourceRow(where, _parsed(line))
+                yield SourceRow(where, _parse_json_line(line))
 
 
-def _parsed(line: bytes) -> Any:
+def _parse_json_line(line: bytes) -> Any:
     try:
-        return as_row(_DECODER.decode(line.decode("utf-8")))
+        return value_to_row(_DECODER.decode(line.decode("utf-8")))
     except UnicodeDecodeError as error:
         return RowError("bad_utf8", f"byte {error.start + 1} of the line")
     except json.JSONDecodeError as error:
@@ -191,16 +191,16 @@ _DECODER = json.JSONDecoder(parse_constant=lambda name: None if name == "NaN" el
 """Python writes NaN for what is missing."""
 
 
-def as_row(value: Any) -> Any:
+def value_to_row(value: Any) -> Any:
     """Return a JSON object or a bare list of messages as a validated row; a RowError for anything else."""
     if are_turns(value):
         value = {"messages": value}
     if not isinstance(value, dict):
         return RowError("not_an_object", f"it is a {type(value).__name__}")
-    return sound(as_conversation(value))
+    return validate_row(api_log_to_conversation(value))
 
 
-def sound(value: Any) -> Any:
+def validate_row(value: Any) -> Any:
     """Return the row if its strings are valid Unicode and it is not too large; else a RowError."""
     try:
         written = json.dumps(value, ensure_ascii=False, default=str).encode("utf-8")
@@ -208,18 +208,18 @@ def sound(value: Any) -> Any:
         is_undecoded_byte = "\udc80" <= error.object[error.start] <= "\udcff"
         return RowError("bad_utf8" if is_undecoded_byte else "bad_unicode")
     except RecursionError:
-        return RowError("too_large", f"more than {DEEPEST} levels")
-    if len(written) > LARGEST_ROW or len(value) > MOST_COLUMNS:
+        return RowError("too_large", f"more than {MAX_ROW_DEPTH} levels")
+    if len(written) > LARGEST_ROW or len(value) > MAX_ROW_COLUMNS:
         return RowError("too_large", f"{len(written) >> 20} MB and {len(value):,} columns")
-    if written.count(b"[") + written.count(b"{") > DEEPEST and _is_deep(value):
-        return RowError("too_large", f"more than {DEEPEST} levels")
+    if written.count(b"[") + written.count(b"{") > MAX_ROW_DEPTH and _is_deep(value):
+        return RowError("too_large", f"more than {MAX_ROW_DEPTH} levels")
     return value
 
 
 def _is_deep(value: Any) -> bool:
     """Return whether lists and objects are nested deeper than `MAX_ROW_DEPTH`."""
     level = [value]
-    for _ in range(DEEPEST):
+    for _ in range(MAX_ROW_DEPTH):
         next_level: list[Any] = []
         for container in level:
             items = container.values() if isinstance(container, dict) else container
@@ -230,26 +230,26 @@ def _is_deep(value: Any) -> bool:
     return True
 
 
-def _document(path: Path, name: str) -> Iterator[SourceRow]:
+def _read_json_document(path: Path, name: str) -> Iterator[SourceRow]:
     """Read one JSON document: an array of rows, or an object that holds them."""
-    text = _text(path, name)
+    text = _read_text(path, name)
     if text.lstrip().startswith("["):
-        yield from _array(text, name)
+        yield from _read_json_array(text, name)
         return
     try:
         document = _DECODER.decode(text)
     except (ValueError, RecursionError) as error:
-        raise _broken(error, text, name) from None
-    for number, row in enumerate(rows_in(document, name), 1):
-        yield SourceRow(f"{name}:row {number}", as_row(row))
+        raise _broken_json_error(error, text, name) from None
+    for number, row in enumerate(extract_json_rows(document, name), 1):
+        yield SourceRow(f"{name}:row {number}", value_to_row(row))
 
 
-def _text(path: Path, name: str) -> str:
-    with _open(path) as file:
-        return _whole(file, name).decode("utf-8-sig", errors="surrogateescape")
+def _read_text(path: Path, name: str) -> str:
+    with _open_as_utf8(path) as file:
+        return _read_whole_file(file, name).decode("utf-8-sig", errors="surrogateescape")
 
 
-def _array(text: str, name: str) -> Iterator[SourceRow]:
+def _read_json_array(text: str, name: str) -> Iterator[SourceRow]:
     """Yield the rows of a JSON array with their lines. They are decoded one by one, so that an error names its line."""
     space = re.compile(r"[ \t\r\n]*")
 
@@ -266,18 +266,18 @@ def _array(text: str, name: str) -> Iterator[SourceRow]:
         try:
             row, position = _DECODER.raw_decode(text, position)
         except (ValueError, RecursionError) as error:
-            raise _broken(error, text, name) from None
-        yield SourceRow(f"{name}:{line}", as_row(row))
+            raise _broken_json_error(error, text, name) from None
+        yield SourceRow(f"{name}:{line}", value_to_row(row))
         position = skip_space(position)
         closed = text[position : position + 1] == "]"
         if not closed and text[position : position + 1] != ",":
-            raise _broken(json.JSONDecodeError("Expecting ',' or ']'", text, position), text, name)
+            raise _broken_json_error(json.JSONDecodeError("Expecting ',' or ']'", text, position), text, name)
         position = skip_space(position + 1)
     if position < len(text) and text[position:].strip(" \t\r\n]"):
-        raise _broken(json.JSONDecodeError("Extra data", text, position), text, name)
+        raise _broken_json_error(json.JSONDecodeError("Extra data", text, position), text, name)
 
 
-def _broken(error: Exception, text: str, name: str) -> UserError:
+def _broken_json_error(error: Exception, text: str, name: str) -> UserError:
     if not isinstance(error, json.JSONDecodeError):
         return UserError(t("broken JSON: {error}", error), where=name, fix="Correct the file")
     what = t("broken JSON: {error} (column {column})", error.msg, error.colno)
@@ -286,24 +286,24 @@ def _broken(error: Exception, text: str, name: str) -> UserError:
     return UserError(what, where=f"{name}:{error.lineno}", fix="Correct the file, or download it again")
 
 
-def delimited(path: Path, name: str, heading: int | None = None) -> Iterator[SourceRow]:
+def read_delimited_file(path: Path, name: str, heading: int | None = None) -> Iterator[SourceRow]:
     """Read a CSV or TSV file. `heading` is as in `cells.iter_named_rows`."""
-    for line, row in cells.rows(_text(path, name), name, tabs=_has_tabs(path), heading=heading):
+    for line, row in cells.iter_delimited_rows(_read_text(path, name), name, tabs=_has_tabs(path), heading=heading):
         if not isinstance(row, RowError):
-            row = sound(row)
+            row = validate_row(row)
         yield SourceRow(f"{name}:{line}", row)
 
 
-def delimited_top(path: Path, name: str, heading: int | None) -> tuple[list[cells.Record], cells.Heading]:
+def preview_delimited_file(path: Path, name: str, heading: int | None) -> tuple[list[cells.Record], cells.Heading]:
     """Return the first raw records of a CSV or TSV file, and its header."""
-    text = _text(path, name).encode(errors="replace").decode()  # broken characters are shown as question marks
-    first = cells.beginning(cells.records(text, name, tabs=_has_tabs(path))[1])
-    return first, cells.heading_of(first, heading)
+    text = _read_text(path, name).encode(errors="replace").decode()  # broken characters are shown as question marks
+    first = cells.take_first_records(cells.split_delimited_text(text, name, tabs=_has_tabs(path))[1])
+    return first, cells.find_heading(first, heading)
 
 
-def delimited_cells(path: Path, name: str) -> list[list[str]]:
+def read_delimited_cells(path: Path, name: str) -> list[list[str]]:
     """Return the cells of all raw records of a CSV or TSV file."""
-    _, records = cells.records(_text(path, name), name, tabs=_has_tabs(path))
+    _, records = cells.split_delimited_text(_read_text(path, name), name, tabs=_has_tabs(path))
     return [list(record) for _, record in records]
 
 
@@ -311,20 +311,20 @@ def _has_tabs(path: Path) -> bool:
     return path.name.lower().endswith((".tsv", ".tsv.gz"))
 
 
-def parquet(path: Path, name: str) -> Iterator[SourceRow]:
+def read_parquet_file(path: Path, name: str) -> Iterator[SourceRow]:
     """Read a Parquet file batch by batch."""
     import pyarrow  # type: ignore[import-untyped]
     import pyarrow.parquet  # type: ignore[import-untyped]
 
     try:
-        yield from _batches(pyarrow.parquet.ParquetFile(path).iter_batches(batch_size=512), name)
+        yield from _read_batches(pyarrow.parquet.ParquetFile(path).iter_batches(batch_size=512), name)
     except pyarrow.ArrowException as error:
         raise UserError(
             t("not a readable Parquet file: {error}", error), where=name, fix="Download or write it again"
         ) from error
 
 
-def arrow(path: Path, name: str) -> Iterator[SourceRow]:
+def read_arrow_file(path: Path, name: str) -> Iterator[SourceRow]:
     """Read a file saved by `datasets`, in Arrow's stream format or its file format."""
     import pyarrow
     import pyarrow.ipc  # type: ignore[import-untyped]
@@ -333,32 +333,32 @@ def arrow(path: Path, name: str) -> Iterator[SourceRow]:
         with pyarrow.memory_map(str(path)) as file:
             if file.read(6) == b"ARROW1":
                 reader = pyarrow.ipc.open_file(file)
-                yield from _batches(map(reader.get_batch, range(reader.num_record_batches)), name)
+                yield from _read_batches(map(reader.get_batch, range(reader.num_record_batches)), name)
             else:
                 file.seek(0)
-                yield from _batches(pyarrow.ipc.open_stream(file), name)
+                yield from _read_batches(pyarrow.ipc.open_stream(file), name)
     except pyarrow.ArrowException as error:
         raise UserError(t("not a readable Arrow file: {error}", error), where=name, fix="Save it again") from error
 
 
-def _batches(batches: Iterable[Any], name: str) -> Iterator[SourceRow]:
+def _read_batches(batches: Iterable[Any], name: str) -> Iterator[SourceRow]:
     """Return the rows of Arrow's record batches."""
     for number, row in enumerate((row for batch in batches for row in batch.to_pylist()), 1):
-        yield SourceRow(f"{name}:row {number}", as_row(jsonable(row)))
+        yield SourceRow(f"{name}:row {number}", value_to_row(to_jsonable(row)))
 
 
-def jsonable(value: Any) -> Any:
+def to_jsonable(value: Any) -> Any:
     """Convert Arrow and Hub values to JSON data. Dates, decimals and bytes become text, and images `data:` URLs."""
-    image = portable(value)
+    image = encode_image_object(value)
     if image is not None:
         return image
     if isinstance(value, dict):
         return {
-            str(key): jsonable(without_nulls(item) if key in ("tools", "tool_calls") else item)
+            str(key): to_jsonable(without_nulls(item) if key in ("tools", "tool_calls") else item)
             for key, item in value.items()
         }
     if isinstance(value, (list, tuple)):
-        return [jsonable(item) for item in value]
+        return [to_jsonable(item) for item in value]
     if isinstance(value, bytes):
         return value.decode("utf-8", errors="replace")
     if value != value:

@@ -14,37 +14,37 @@ from pathlib import Path
 from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
-from preftune.config.schema import closest
+from preftune.config.schema import find_closest
 from preftune.data.formats.cells import Heading, Record
 from preftune.data.formats.file_rows import (
+    PROMPT_FILE_SUFFIXES,
     SUFFIXES,
-    TEXT,
     SourceRow,
-    about_encoding,
-    as_row,
-    delimited,
-    delimited_top,
-    jsonable,
-    reader_of,
+    describe_encoding,
+    get_file_reader,
+    preview_delimited_file,
+    read_delimited_file,
+    to_jsonable,
+    value_to_row,
 )
-from preftune.data.formats.own import own_row
-from preftune.data.formats.workbooks import WORKBOOKS, not_read, sheet_rows, sheet_top
+from preftune.data.formats.own import to_native_row
+from preftune.data.formats.workbooks import WORKBOOK_SUFFIXES, describe_unread_content, preview_sheet, read_sheet_rows
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs import modelscope
-from preftune.runs.hub import is_offline, is_reachable, way_on
+from preftune.runs.hub import is_offline, is_reachable, suggest_hub_fix
 
-TABLES = (".csv", ".tsv", *WORKBOOKS)
+TABLE_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
 """Files with a header row."""
 SOURCES = {"feedback": "preftune.feedback.export:read_project"}
 """Sources other than files: maps the prefix in `feedback:FOLDER` to a function from the rest to records."""
-_PACKED = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".zst", ".7z", ".rar")
-BUNDLED = "sample:"
-_NAMED = 20
+_ARCHIVE_SUFFIXES = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".zst", ".7z", ".rar")
+BUNDLED_PREFIX = "sample:"
+_MAX_NAMES_SHOWN = 20
 """The maximum number of configs or splits listed in an error."""
 _HUB_ID = re.compile(r"[\w.-]+/[\w.-]+(/[\w.-]+)?(:[\w.\-+\[\]%:]+)?")
-_OF_MODELS = ("config.json", "adapter_config.json")
+_MODEL_CONFIG_FILES = ("config.json", "adapter_config.json")
 _SPLITS = {
     "train": ("train", "training"),
     "validation": ("validation", "valid", "val", "dev"),
@@ -69,7 +69,7 @@ class DataSource(NamedTuple):
     notices: Callable[[], Sequence[str]] = tuple
 
 
-def sources(
+def resolve_sources(
     source: str | Path | DataSource | Sequence[str | Path | DataSource], *, merge_splits: bool = False
 ) -> list[DataSource]:
     """Return all files of a source; those of a directory are sorted by name. Raises UserError for missing files.
@@ -82,11 +82,11 @@ def sources(
         if isinstance(part, DataSource):
             resolved.append(part)
         else:
-            resolved.extend(_resolve(part, merge_splits))
+            resolved.extend(_resolve_source(part, merge_splits))
     return resolved
 
 
-def sha256(files: Sequence[DataSource]) -> str:
+def hash_sources(files: Sequence[DataSource]) -> str:
     """Return the SHA-256 of all files in order.
 
     Their lengths are included, so moving bytes between files changes it.
@@ -101,19 +101,19 @@ def sha256(files: Sequence[DataSource]) -> str:
     return digest.hexdigest()
 
 
-def _resolve(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:
+def _resolve_source(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:
     text = str(source)
-    if text.startswith(BUNDLED):
-        yield _file(bundled(text), text)
+    if text.startswith(BUNDLED_PREFIX):
+        yield _file_source(find_bundled_sample(text), text)
         return
     word, colon, place = text.partition(":")
     if colon and word in SOURCES:
-        yield _of_records(text, resolve_name(SOURCES[word])(place))
+        yield _records_source(text, resolve_name(SOURCES[word])(place))
         return
-    if text.startswith(modelscope.PREFIX):
+    if text.startswith(modelscope.MODELSCOPE_PREFIX):
         name, _, split = place.partition(":")
-        snapshot = modelscope.snapshot(modelscope.PREFIX + name, "datasets", _filter_data_paths)
-        yield from _directory(snapshot, split or None, merge_splits)
+        snapshot = modelscope.download_snapshot(modelscope.MODELSCOPE_PREFIX + name, "datasets", _filter_data_paths)
+        yield from _resolve_directory(snapshot, split or None, merge_splits)
         return
     yield from _resolve_path_or_hub_id(source, merge_splits)
 
@@ -127,28 +127,28 @@ def _resolve_path_or_hub_id(source: str | Path, merge_splits: bool) -> Iterator[
     text = str(source)
     path = Path(source).expanduser()
     if path.is_dir():
-        if any((path / name).is_file() for name in _OF_MODELS):
+        if any((path / name).is_file() for name in _MODEL_CONFIG_FILES):
             what = "this is a model's directory, not data"
             raise UserError(what, where=text, fix="Give files of records; `evaluate --reference` compares two models")
-        yield from _directory(path, None, merge_splits)
+        yield from _resolve_directory(path, None, merge_splits)
         return
     if path.exists():
         _require_data_name(path, text)
-        yield _file(path, text)
+        yield _file_source(path, text)
         return
     if ":" in text:
         before_colon, _, selector = text.rpartition(":")
         container = Path(before_colon).expanduser()
         if container.is_dir():
-            yield from _directory(container, selector, merge_splits)
+            yield from _resolve_directory(container, selector, merge_splits)
             return
-        if container.is_file() and container.name.lower().endswith(WORKBOOKS):
-            yield _file(container, text, selector)
+        if container.is_file() and container.name.lower().endswith(WORKBOOK_SUFFIXES):
+            yield _file_source(container, text, selector)
             return
     if _HUB_ID.fullmatch(text) and not is_data_name(text) and not path.parent.is_dir():
-        yield _hub(text)
+        yield _hub_source(text)
         return
-    near = closest(path.name, [other.name for other in path.parent.glob("*")])
+    near = find_closest(path.name, [other.name for other in path.parent.glob("*")])
     fix = "Check the path"
     if near:
         fix = t("Did you mean {near}?", path.with_name(near))
@@ -159,22 +159,25 @@ def _require_data_name(path: Path, where: str) -> None:
     """Raise UserError if no reader supports the file's suffix."""
     if is_data_name(path.name):
         return
-    if path.name.lower().endswith(_PACKED):
+    if path.name.lower().endswith(_ARCHIVE_SUFFIXES):
         raise UserError("this file is packed", where=where, fix="Unpack it, and give the files that are in it")
-    fix = t("Save it as .xlsx, .csv or .jsonl. Known endings: {endings}", ", ".join((*SUFFIXES, *WORKBOOKS, *TEXT)))
+    fix = t(
+        "Save it as .xlsx, .csv or .jsonl. Known endings: {endings}",
+        ", ".join((*SUFFIXES, *WORKBOOK_SUFFIXES, *PROMPT_FILE_SUFFIXES)),
+    )
     raise UserError("unknown file type", where=where, fix=fix)
 
 
-def table_of(path: Path, sheet: str | None = None, heading: int | None = None) -> DataSource:
+def open_table_source(path: Path, sheet: str | None = None, heading: int | None = None) -> DataSource:
     """Return the source of a table whose header is on line `heading`: 0 for no header, None to detect it."""
-    return _file(path, str(path), sheet, heading)
+    return _file_source(path, str(path), sheet, heading)
 
 
-def top_of(path: Path, sheet: str | None = None, heading: int | None = None) -> tuple[list[Record], Heading]:
+def preview_table(path: Path, sheet: str | None = None, heading: int | None = None) -> tuple[list[Record], Heading]:
     """Return the first raw records of a table, and its header."""
-    if path.name.lower().endswith(WORKBOOKS):
-        return sheet_top(path, str(path), sheet, heading)
-    return delimited_top(path, str(path), heading)
+    if path.name.lower().endswith(WORKBOOK_SUFFIXES):
+        return preview_sheet(path, str(path), sheet, heading)
+    return preview_delimited_file(path, str(path), heading)
 
 
 def is_data_name(name: str, *, alone: bool = True) -> bool:
@@ -183,22 +186,22 @@ def is_data_name(name: str, *, alone: bool = True) -> bool:
     A .txt file counts only `alone`: in a folder most are notes.
     """
     lowered = name.lower()
-    return lowered.endswith((*SUFFIXES, *WORKBOOKS)) or (alone and lowered.endswith(TEXT))
+    return lowered.endswith((*SUFFIXES, *WORKBOOK_SUFFIXES)) or (alone and lowered.endswith(PROMPT_FILE_SUFFIXES))
 
 
-def left_out(source: str) -> list[str]:
+def list_unread_files(source: str) -> list[str]:
     """Return the files of a directory that are not read because they are not in the training split."""
     folder = Path(source).expanduser()
     if not folder.is_dir():
         return []
     try:
-        used = {file.name for file in _directory(folder, None, merge_splits=False)}
+        used = {file.name for file in _resolve_directory(folder, None, merge_splits=False)}
     except AmbiguousSplit:  # only a run of an earlier release reads such a directory
-        used = {file.name for file in _directory(folder, None, merge_splits=True)}
-    return [str(file.relative_to(folder)) for file in _files(folder) if str(file) not in used]
+        used = {file.name for file in _resolve_directory(folder, None, merge_splits=True)}
+    return [str(file.relative_to(folder)) for file in _list_data_files(folder) if str(file) not in used]
 
 
-def _files(folder: Path) -> dict[Path, str | None]:
+def _list_data_files(folder: Path) -> dict[Path, str | None]:
     """Return the data files of a directory with their splits."""
     splits = {}
     for file in sorted(folder.rglob("*")):
@@ -207,13 +210,13 @@ def _files(folder: Path) -> dict[Path, str | None]:
         relative = file.relative_to(folder)
         is_hidden = any(part.startswith((".", "cache-", "~$")) for part in relative.parts)
         if is_data_name(file.name, alone=False) and not is_hidden:
-            splits[file] = _split_of(relative)
+            splits[file] = _guess_split(relative)
     return splits
 
 
-def _directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[DataSource]:
+def _resolve_directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[DataSource]:
     """Yield the data files of one split of a directory: by default the training split, or all files if it has none."""
-    files = _files(folder)
+    files = _list_data_files(folder)
     if not files:
         raise UserError(
             "the directory has no data files", where=str(folder), fix=t("Known endings: {endings}", ", ".join(SUFFIXES))
@@ -234,8 +237,8 @@ def _directory(folder: Path, split: str | None, merge_splits: bool) -> Iterator[
             there = t("There are {splits}", ", ".join(names))
         raise UserError(t("no file is of the split {split!r}", kind or split), where=str(folder), fix=there)
     if not merge_splits:
-        selected = _one_split({file: declared[file] for file in selected}, split or "train", folder)
-    yield from (_file(file, str(file)) for file in selected)
+        selected = _select_one_split({file: declared[file] for file in selected}, split or "train", folder)
+    yield from (_file_source(file, str(file)) for file in selected)
 
 
 def _declared_split(file: Path, folder: Path) -> str | None:
@@ -248,7 +251,7 @@ def _declared_split(file: Path, folder: Path) -> str | None:
     return None
 
 
-def _one_split(declared: Mapping[Path, str | None], preferred: str, folder: Path) -> list[Path]:
+def _select_one_split(declared: Mapping[Path, str | None], preferred: str, folder: Path) -> list[Path]:
     """Drop the files of declared splits other than `preferred`. Raises AmbiguousSplit if it is not among several."""
     names = sorted({name for name in declared.values() if name})
     if len(names) > 1 and preferred not in names:
@@ -257,7 +260,7 @@ def _one_split(declared: Mapping[Path, str | None], preferred: str, folder: Path
     return [file for file, name in declared.items() if len(names) == 1 or name in (None, preferred)]
 
 
-def _split_of(path: Path) -> str | None:
+def _guess_split(path: Path) -> str | None:
     """Guess the split from a file's name, or else from the names of its folders."""
     for part in reversed(path.parts):
         words = re.findall("[a-z]+", part.lower())
@@ -267,41 +270,41 @@ def _split_of(path: Path) -> str | None:
     return None
 
 
-def bundled(text: str) -> Path:
+def find_bundled_sample(text: str) -> Path:
     """Return the file of a bundled sample."""
     folder = Path(str(importlib.resources.files("preftune") / "data" / "sample"))
-    path = folder / f"{text.removeprefix(BUNDLED)}.jsonl"
+    path = folder / f"{text.removeprefix(BUNDLED_PREFIX)}.jsonl"
     if not path.is_file():
-        names = ", ".join(f"{BUNDLED}{file.stem}" for file in sorted(folder.glob("*.jsonl")))
+        names = ", ".join(f"{BUNDLED_PREFIX}{file.stem}" for file in sorted(folder.glob("*.jsonl")))
         raise UserError("no such sample", where=text, fix=t("Choose one of {names}", names))
     return path
 
 
-def _file(path: Path, name: str, sheet: str | None = None, heading: int | None = None) -> DataSource:
+def _file_source(path: Path, name: str, sheet: str | None = None, heading: int | None = None) -> DataSource:
     """Return the source of one file. `sheet` selects a workbook's sheet; the default is the first one with rows."""
-    is_workbook = path.name.lower().endswith(WORKBOOKS)
-    reader: Callable[[Path, str], Iterator[SourceRow]] = reader_of(path)
+    is_workbook = path.name.lower().endswith(WORKBOOK_SUFFIXES)
+    reader: Callable[[Path, str], Iterator[SourceRow]] = get_file_reader(path)
     if is_workbook:
-        reader = partial(sheet_rows, sheet=sheet, heading=heading)
+        reader = partial(read_sheet_rows, sheet=sheet, heading=heading)
     elif heading is not None:
-        reader = partial(delimited, heading=heading)
+        reader = partial(read_delimited_file, heading=heading)
 
     def rows() -> Iterator[SourceRow]:
-        with _explained(name):
+        with _explain_read_errors(name):
             yield from reader(path, name)
 
     def chunks() -> Iterator[bytes]:
-        with _explained(name), path.open("rb") as file:
+        with _explain_read_errors(name), path.open("rb") as file:
             while chunk := file.read(1 << 20):
                 yield chunk
 
     if is_workbook:
-        return DataSource(name, rows, chunks, partial(not_read, path, name, sheet))
-    return DataSource(name, rows, chunks, partial(about_encoding, path, name))
+        return DataSource(name, rows, chunks, partial(describe_unread_content, path, name, sheet))
+    return DataSource(name, rows, chunks, partial(describe_encoding, path, name))
 
 
 @contextmanager
-def _explained(name: str) -> Iterator[None]:
+def _explain_read_errors(name: str) -> Iterator[None]:
     """Turn I/O and decompression errors into UserError."""
     try:
         yield
@@ -314,19 +317,19 @@ def _explained(name: str) -> Iterator[None]:
         ) from error
 
 
-def _of_records(text: str, records: Sequence[Example]) -> DataSource:
+def _records_source(text: str, records: Sequence[Example]) -> DataSource:
     """Return a source of in-memory records. They are hashed as rows of the native format."""
 
     def rows() -> Iterator[SourceRow]:
         return (SourceRow(f"{text}:{record.where}", record) for record in records)
 
     def chunks() -> Iterator[bytes]:
-        return (json.dumps(own_row(record), sort_keys=True).encode() + b"\n" for record in records)
+        return (json.dumps(to_native_row(record), sort_keys=True).encode() + b"\n" for record in records)
 
     return DataSource(text, rows, chunks)
 
 
-def _hub(text: str) -> DataSource:
+def _hub_source(text: str) -> DataSource:
     """Return the source of a Hugging Face Hub dataset, `owner/name[/subset][:split]`. The default split is train."""
     name, _, split = text.partition(":")
     loaded: list[Any] = []
@@ -335,7 +338,7 @@ def _hub(text: str) -> DataSource:
         if not loaded:
             loaded.append(load_split(name, split or "train", text))
         for number, row in enumerate(loaded[0], 1):
-            yield SourceRow(f"{text}:row {number}", as_row(jsonable(row)))
+            yield SourceRow(f"{text}:row {number}", value_to_row(to_jsonable(row)))
 
     def chunks() -> Iterator[bytes]:
         for _, row in rows():
@@ -356,8 +359,8 @@ def load_split(name: str, split: str, text: str) -> Any:
     except Exception as error:  # datasets passes on the errors of many libraries
         reason, _, more = str(error).strip().partition("\n")
         names = re.findall(r"'([^']+)'", (re.search(r"\[.*?\]", more or reason) or [""])[0])
-        listed = ", ".join(names[:_NAMED])
-        if len(names) > _NAMED:
+        listed = ", ".join(names[:_MAX_NAMES_SHOWN])
+        if len(names) > _MAX_NAMES_SHOWN:
             listed += " ..."
         if names and "onfig" in reason:
             what = "there is no config {config!r}; choose one of {names}"
@@ -370,6 +373,6 @@ def load_split(name: str, split: str, text: str) -> Any:
             raise UserError(
                 t("there is no split {split!r}, only {names}", split, listed), where=text, fix=fix
             ) from error
-        fix = way_on(error, f"datasets/{owner}/{name}") or "Check the path, or the name, split and network"
+        fix = suggest_hub_fix(error, f"datasets/{owner}/{name}") or "Check the path, or the name, split and network"
         what = t("no such file, and no Hugging Face Hub data set could be loaded: {reason}", reason)
         raise UserError(what, where=text, fix=fix) from error

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from preftune.data.formats.identity import prompt_key, together
+from preftune.data.formats.identity import merge_records_by_prompt, prompt_key
 from preftune.data.records import Example
 
 
@@ -71,7 +71,7 @@ def _is_single(example: Example) -> bool:
 
 
 def _group(examples: Sequence[Example], selected: Sequence[bool]) -> list[Example] | None:
-    grouped = together([example for example, chosen in zip(examples, selected, strict=True) if chosen])
+    grouped = merge_records_by_prompt([example for example, chosen in zip(examples, selected, strict=True) if chosen])
     if grouped is None:
         return None
     return grouped + [example for example, chosen in zip(examples, selected, strict=True) if not chosen]

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from preftune.data.records import FACTS, PASSAGES, Example, Message
+from preftune.data.records import PASSAGES, RETRIEVAL_KEY, Example, Message
 from preftune.errors import UserError
 from preftune.language import plural, t
 
@@ -21,10 +21,10 @@ def record_id(example: Example) -> str:
             responses.append(_with_extra([response.text], response.extra))
         else:
             responses.append(response.text)
-    return digest([canonical(example), responses])
+    return hash_json([canonical_prompt(example), responses])
 
 
-def records_hash(examples: Iterable[Example]) -> str:
+def hash_records(examples: Iterable[Example]) -> str:
     """Return a hash of the records in order, including their ranks, labels, scores and comparisons."""
     hashed = hashlib.sha256()
     for example in examples:
@@ -34,7 +34,7 @@ def records_hash(examples: Iterable[Example]) -> str:
     return hashed.hexdigest()
 
 
-def canonical(example: Example) -> Any:
+def canonical_prompt(example: Example) -> Any:
     """Return the prompt of a record and its tools as JSON data."""
     prompt: Any = example.prompt
     if not isinstance(prompt, str):
@@ -44,17 +44,17 @@ def canonical(example: Example) -> Any:
 
 def omit_passages(fields: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a turn's fields without the retrieved passages, which only repeat its text and must change no id."""
-    context = fields.get(FACTS)
+    context = fields.get(RETRIEVAL_KEY)
     if not isinstance(context, Mapping) or PASSAGES not in context:
         return fields
-    return {**fields, FACTS: {name: value for name, value in context.items() if name != PASSAGES}}
+    return {**fields, RETRIEVAL_KEY: {name: value for name, value in context.items() if name != PASSAGES}}
 
 
 def _with_extra(texts: list[str], extra: Mapping[str, Any]) -> list[Any]:
     return [*texts, dict(extra)] if extra else [*texts]
 
 
-def digest(value: Any) -> str:
+def hash_json(value: Any) -> str:
     """Return the first 16 hexadecimal digits of the SHA-256 of the value's canonical JSON."""
     text = json.dumps(value, ensure_ascii=True, sort_keys=True, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()[:16]
@@ -69,30 +69,30 @@ def prompt_key(example: Example) -> str:
     prompt = example.prompt
     if not prompt:
         return record_id(example)
-    turns = [Message("user", prompt)] if isinstance(prompt, str) else without_facts(prompt)
-    return digest([_with_extra([turn.role, turn.content.strip()], turn.extra) for turn in turns])
+    turns = [Message("user", prompt)] if isinstance(prompt, str) else without_retrieved_context(prompt)
+    return hash_json([_with_extra([turn.role, turn.content.strip()], turn.extra) for turn in turns])
 
 
-def has_facts(prompt: str | Sequence[Message]) -> bool:
+def prompt_has_retrieved_context(prompt: str | Sequence[Message]) -> bool:
     """Return whether the system turn contains retrieved context."""
-    return not isinstance(prompt, str) and bool(prompt) and FACTS in prompt[0].extra
+    return not isinstance(prompt, str) and bool(prompt) and RETRIEVAL_KEY in prompt[0].extra
 
 
-def without_facts(turns: Sequence[Message]) -> tuple[Message, ...]:
+def without_retrieved_context(turns: Sequence[Message]) -> tuple[Message, ...]:
     """Return the turns as they were before retrieved context was added to the system turn."""
-    if not has_facts(turns):
+    if not prompt_has_retrieved_context(turns):
         return tuple(turns)
-    before = turns[0].extra[FACTS]["before"]
+    before = turns[0].extra[RETRIEVAL_KEY]["before"]
     if before:
         return (Message("system", before), *turns[1:])
     return tuple(turns[1:])
 
 
-def lasting_id(example: Example) -> str:
+def context_free_id(example: Example) -> str:
     """Return the `record_id` without retrieved context, which stays the same when only the documents change."""
-    if isinstance(example.prompt, str) or not has_facts(example.prompt):
+    if isinstance(example.prompt, str) or not prompt_has_retrieved_context(example.prompt):
         return record_id(example)
-    turns = without_facts(example.prompt)
+    turns = without_retrieved_context(example.prompt)
     is_plain = len(turns) == 1 and turns[0].role == "user" and not turns[0].extra
     if is_plain:
         return record_id(replace(example, prompt=turns[0].content))
@@ -122,21 +122,21 @@ def split_by_prompt(
     return training, held_out
 
 
-def ranked_together(examples: Sequence[Example]) -> list[Example] | None:
+def merge_ranked_rows(examples: Sequence[Example]) -> list[Example] | None:
     """Merge rows with one ranked response each into one record per prompt and annotator; None for other records."""
     if not examples or any(len(example.responses) != 1 or example.responses[0].rank is None for example in examples):
         return None
-    return together(examples)
+    return merge_records_by_prompt(examples)
 
 
-def about_rankings(rows: int, rankings: int) -> str:
+def describe_rankings(rows: int, rankings: int) -> str:
     """Return the notice about `merge_ranked_rows`."""
     return plural(
         "{rows:,} rows with ranks are {n} ranking.", "{rows:,} rows with ranks are {n:,} rankings.", rows, rankings
     )
 
 
-def together(examples: Sequence[Example]) -> list[Example] | None:
+def merge_records_by_prompt(examples: Sequence[Example]) -> list[Example] | None:
     """Merge the records of each prompt and annotator into one; return None if no prompt repeats.
 
     Each record must have one response, or be in a different file from the others, as the samples of several models are.
@@ -144,7 +144,7 @@ def together(examples: Sequence[Example]) -> list[Example] | None:
     same_prompt: dict[tuple[str, str | None], list[Example]] = {}
     for example in examples:
         same_prompt.setdefault((prompt_key(example), example.annotator), []).append(example)
-    if len(same_prompt) == len(examples) or not all(map(_joinable, same_prompt.values())):
+    if len(same_prompt) == len(examples) or not all(map(_can_merge, same_prompt.values())):
         return None
     merged = []
     for rows in same_prompt.values():
@@ -153,7 +153,7 @@ def together(examples: Sequence[Example]) -> list[Example] | None:
     return merged
 
 
-def _joinable(rows: Sequence[Example]) -> bool:
+def _can_merge(rows: Sequence[Example]) -> bool:
     """Return whether merging loses no annotation. Ranks and comparisons within one row say nothing about the others."""
     if all(len(row.responses) == 1 for row in rows):
         return True
@@ -161,7 +161,7 @@ def _joinable(rows: Sequence[Example]) -> bool:
     return not compared and len({row.where.rpartition(":")[0] for row in rows}) == len(rows)
 
 
-def about_joined(before: Sequence[Example], joined: Sequence[Example]) -> str:
+def describe_merge(before: Sequence[Example], joined: Sequence[Example]) -> str:
     """Return the notice about `merge_records_by_prompt`."""
     text = "{n:,} rows with one response each are {prompts:,} prompts whose responses are compared."
     if any(len(example.responses) != 1 for example in before):

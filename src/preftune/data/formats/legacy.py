@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
-from preftune.data.dataset import Dropped
+from preftune.data.dataset import DroppedRow
 from preftune.data.formats import several
 from preftune.data.formats.table import Format
 from preftune.data.reasons import RowError
@@ -55,8 +55,8 @@ def restore_row(row: Any, form: Format) -> Any:
     return dict(row)
 
 
-def restore_record(record: Example | Dropped, form: Format) -> Example | Dropped:
+def restore_record(record: Example | DroppedRow, form: Format) -> Example | DroppedRow:
     """Remove the labels of responses in a list, which revision 1 did not read."""
-    if isinstance(record, Dropped) or form.parse not in (several.listed, several.pro):
+    if isinstance(record, DroppedRow) or form.parse not in (several.parse_response_list, several.parse_pro):
         return record
     return replace(record, responses=tuple(replace(response, label=None) for response in record.responses))

@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from preftune.data.formats.fields import Row, example
-from preftune.data.formats.turns import conversation, messages, response_from
+from preftune.data.formats.fields import Row, build_example
+from preftune.data.formats.turns import message_to_response, parse_messages, split_prompt_and_response
 from preftune.data.reasons import RowError
 from preftune.data.records import Example, Message, Response
-from preftune.data.tables.models import by_model
-from preftune.data.tables.values import is_missing, label, number_or_none
+from preftune.data.tables.models import with_model_name
+from preftune.data.tables.values import is_missing, number_or_none, parse_label
 
 Node = Mapping[str, Any]
 _USED_COLUMNS = ("chat", "history", "messages", "models", "params", "snapshot", "data", "meta")
@@ -56,18 +56,18 @@ def parse_all(row: Row) -> list[Example]:
     nodes = chat["history"]["messages"]
     if _is_feedback(row):
         return [_parse_feedback(row, chat)]
-    current = _branch(nodes, chat["history"].get("currentId") or next(reversed(list(nodes)), None))
+    current = _trace_branch(nodes, chat["history"].get("currentId") or next(reversed(list(nodes)), None))
     answers = {key: node for key, node in nodes.items() if node.get("role") == "assistant" and not _has_failed(node)}
     if not any(map(_is_rated, answers.values())):
-        prompt, response = conversation(_turns(chat, current, learn_answers=True))
+        prompt, response = split_prompt_and_response(_build_turns(chat, current, learn_answers=True))
         last_answer = next(answers[key] for key in reversed(current) if key in answers)
-        return [example(row, prompt, [_response(last_answer, None, response)], _USED_COLUMNS)]
+        return [build_example(row, prompt, [_build_response(last_answer, None, response)], _USED_COLUMNS)]
     by_question: dict[Any, list[Node]] = {}
     for key, node in answers.items():
         if _is_rated(node) or key in current:
             by_question.setdefault(node.get("parentId"), []).append(node)
     return [
-        _record(row, chat, question, [_response(node, node.get("annotation")) for node in siblings])
+        _build_record(row, chat, question, [_build_response(node, node.get("annotation")) for node in siblings])
         for question, siblings in by_question.items()
     ]
 
@@ -77,16 +77,16 @@ def _parse_feedback(row: Row, chat: Node) -> Example:
     if is_missing(row["data"].get("rating")):
         raise RowError("not_judged", "data.rating is empty")
     node = chat["history"]["messages"][row["meta"]["message_id"]]
-    return _record(row, chat, node.get("parentId"), [_response(node, row["data"])])
+    return _build_record(row, chat, node.get("parentId"), [_build_response(node, row["data"])])
 
 
-def _record(row: Row, chat: Node, question: Any, responses: Sequence[Response]) -> Example:
+def _build_record(row: Row, chat: Node, question: Any, responses: Sequence[Response]) -> Example:
     """Build the record of one question. Earlier answers are context only: each has a separate record."""
-    branch = _branch(chat["history"]["messages"], question)
-    return example(row, _turns(chat, branch, learn_answers=False), responses, _USED_COLUMNS)
+    branch = _trace_branch(chat["history"]["messages"], question)
+    return build_example(row, _build_turns(chat, branch, learn_answers=False), responses, _USED_COLUMNS)
 
 
-def _branch(nodes: Mapping[str, Node], last: Any) -> list[str]:
+def _trace_branch(nodes: Mapping[str, Node], last: Any) -> list[str]:
     """Return the ids of the messages from the root to `last`."""
     keys: list[str] = []
     while last in nodes and last not in keys:
@@ -95,7 +95,7 @@ def _branch(nodes: Mapping[str, Node], last: Any) -> list[str]:
     return keys[::-1]
 
 
-def _turns(chat: Node, branch: Sequence[str], *, learn_answers: bool) -> tuple[Message, ...]:
+def _build_turns(chat: Node, branch: Sequence[str], *, learn_answers: bool) -> tuple[Message, ...]:
     system = (chat.get("params") or {}).get("system")
     turns: list[dict[str, Any]] = []
     if system:
@@ -106,7 +106,7 @@ def _turns(chat: Node, branch: Sequence[str], *, learn_answers: bool) -> tuple[M
         if node.get("role") == "assistant" and (not learn_answers or _has_failed(node)):
             turn["weight"] = 0
         turns.append(turn)
-    return messages(turns)
+    return parse_messages(turns)
 
 
 def _is_rated(node: Node) -> bool:
@@ -118,15 +118,15 @@ def _has_failed(node: Node) -> bool:
     return bool(node.get("error") or not node.get("content")) and not _is_rated(node)
 
 
-def _response(node: Node, annotation: Node | None, parsed: Response | None = None) -> Response:
+def _build_response(node: Node, annotation: Node | None, parsed: Response | None = None) -> Response:
     """Build a response with its thumb as the label and its points as the score."""
-    parsed = parsed or response_from(messages([{"role": "assistant", "content": node.get("content")}])[0])
+    parsed = parsed or message_to_response(parse_messages([{"role": "assistant", "content": node.get("content")}])[0])
     annotation = annotation or {}
-    thumb = label(annotation["rating"]) if annotation.get("rating") else None
+    thumb = parse_label(annotation["rating"]) if annotation.get("rating") else None
     score = number_or_none((annotation.get("details") or {}).get("rating"))
     if score is not None and (score > _HIGHEST_NEGATIVE_SCORE) != thumb:
         score = None  # left over from before the user changed the thumb
     comments = {name: annotation[name] for name in ("reason", "comment") if annotation.get(name)}
     finished = node.get("done") is not False
     response = Response(parsed.text, score=score, label=thumb, finished=finished, meta={**parsed.meta, **comments})
-    return by_model(response, node.get("selectedModelId") or node.get("model"))
+    return with_model_name(response, node.get("selectedModelId") or node.get("model"))

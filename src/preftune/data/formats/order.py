@@ -9,7 +9,7 @@ from itertools import combinations
 from preftune.data.records import Example
 
 
-def ordering(example: Example) -> list[float | None]:
+def response_quality_values(example: Example) -> list[float | None]:
     """Return one number per response; higher is better, None is unknown.
 
     Uses the first of these that the record has: comparisons (mean share of wins, as in Copeland's score), ranks
@@ -18,7 +18,7 @@ def ordering(example: Example) -> list[float | None]:
     """
     if example.comparisons:
         won: dict[int, list[float]] = defaultdict(list)
-        for (i, j), share in preferences(example).items():
+        for (i, j), share in pairwise_preferences(example).items():
             won[i].append(share)
             won[j].append(1 - share)
         return [sum(won[i]) / len(won[i]) if i in won else None for i in range(len(example.responses))]
@@ -36,7 +36,7 @@ def ordering(example: Example) -> list[float | None]:
     return [None] * len(ranks)
 
 
-def preferences(example: Example) -> dict[tuple[int, int], float]:
+def pairwise_preferences(example: Example) -> dict[tuple[int, int], float]:
     """Return {(i, j): share of annotations that prefer response i to j}, for known pairs with i < j; 0.5 is a tie.
 
     Comparisons are averaged over annotators. Without comparisons, `response_quality_values` gives 1, 0.5 or 0.
@@ -48,7 +48,7 @@ def preferences(example: Example) -> dict[tuple[int, int], float]:
             outcome = comparison.outcome if comparison.first == first else 1 - comparison.outcome
             outcomes[first, second].append(outcome)
         return {pair: sum(values) / len(values) for pair, values in outcomes.items()}
-    known = [(index, value) for index, value in enumerate(ordering(example)) if value is not None]
+    known = [(index, value) for index, value in enumerate(response_quality_values(example)) if value is not None]
     shares = {}
     for (i, value_i), (j, value_j) in combinations(known, 2):
         shares[i, j] = 0.5 if value_i == value_j else float(value_i > value_j)
@@ -58,7 +58,7 @@ def preferences(example: Example) -> dict[tuple[int, int], float]:
 def strict_pairs(example: Example) -> list[tuple[int, int]]:
     """Return all (better, worse) pairs of response indices, without ties: K(K-1)/2 for K ranked responses."""
     pairs = []
-    for (i, j), share in preferences(example).items():
+    for (i, j), share in pairwise_preferences(example).items():
         if share > 0.5:
             pairs.append((i, j))
         elif share != 0.5:

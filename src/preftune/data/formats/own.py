@@ -24,9 +24,9 @@ _NESTED: dict[str, type] = {
 }
 
 
-def own(row: Row) -> Example:
+def parse_native_row(row: Row) -> Example:
     """Parse a row written by `to_native_row`. Raises RowError for unknown fields, wrong types and wrong indices."""
-    _refuse_unknown(row, Example)
+    _reject_unknown_fields(row, Example)
     try:
         record = _adapter().validate_python(dict(row))
     except ValidationError as error:
@@ -39,7 +39,7 @@ def own(row: Row) -> Example:
     return record
 
 
-def own_row(example: Example) -> dict[str, Any]:
+def to_native_row(example: Example) -> dict[str, Any]:
     """Return the record as JSON data, without default values and without `where`."""
     row = _adapter().dump_python(example, exclude_defaults=True, warnings=False)
     return {name: _with_lists(value) for name, value in row.items() if name != "where"}
@@ -59,7 +59,7 @@ def _adapter() -> TypeAdapter[Example]:
     return TypeAdapter(Example)
 
 
-def _refuse_unknown(row: Any, kind: type) -> None:
+def _reject_unknown_fields(row: Any, kind: type) -> None:
     if not isinstance(row, Mapping):
         return
     names = {field.name for field in fields(kind)}
@@ -68,7 +68,7 @@ def _refuse_unknown(row: Any, kind: type) -> None:
             raise RowError("unknown_field", f"{name} in {kind.__name__}, which has {', '.join(sorted(names))}")
         if name in _NESTED and isinstance(value, (list, tuple)):
             for item in value:
-                _refuse_unknown(item, _NESTED[name])
+                _reject_unknown_fields(item, _NESTED[name])
 
 
 def _check_references(record: Example) -> None:

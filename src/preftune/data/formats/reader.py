@@ -11,38 +11,46 @@ from pathlib import Path
 from typing import Any, Literal, get_args
 
 from preftune.config.choices import OnError
-from preftune.data.dataset import SKIP, Account, Dataset, Dropped, ReadAs, joined, may_drop
-from preftune.data.formats.dialogues import joined_turns
+from preftune.data.dataset import (
+    SKIP_HINT,
+    ColumnUsage,
+    Dataset,
+    DroppedRow,
+    ReadAs,
+    concatenate_datasets,
+    may_drop_rows,
+)
+from preftune.data.formats.dialogues import join_related_rows
 from preftune.data.formats.file_rows import SourceRow
-from preftune.data.formats.files import DataSource, sha256, sources
+from preftune.data.formats.files import DataSource, hash_sources, resolve_sources
 from preftune.data.formats.grouping import find_best_responses, group_ranked_rows, is_outscored
-from preftune.data.formats.identity import about_rankings, prompt_key, ranked_together, record_id, records_hash
+from preftune.data.formats.identity import describe_rankings, hash_records, merge_ranked_rows, prompt_key, record_id
 from preftune.data.formats.legacy import LEGACY_REVISION, REVISION
-from preftune.data.formats.recognise import OnlyPrompts, Reading, described_columns, named, reading
+from preftune.data.formats.recognise import OnlyPrompts, Reading, detect_reading, get_format, read_llamafactory_columns
 from preftune.data.formats.table import Format
-from preftune.data.formats.turns import LATER, as_turns, images_in
+from preftune.data.formats.turns import LATER_TURNS_KEY, as_turns, list_prompt_images
 from preftune.data.formats.unread_labels import add_late_labels, find_unread_labels, report_unread_labels
 from preftune.data.images import IMAGES
-from preftune.data.reasons import REASONS, RowError, advice, meaning
+from preftune.data.reasons import REASONS, RowError, get_reason_fix, get_reason_meaning
 from preftune.data.records import Example
 from preftune.data.tables.columns import Columns
-from preftune.data.tables.models import by_file
-from preftune.data.tables.names import counted
-from preftune.data.tables.questions import questions
-from preftune.data.tables.reading import is_response
+from preftune.data.tables.models import name_models_after_files
+from preftune.data.tables.names import split_duplicate_suffix
+from preftune.data.tables.questions import ask_about_unused_columns
+from preftune.data.tables.reading import is_response_field
 from preftune.data.tables.values import is_missing
 from preftune.errors import UserError
 from preftune.language import listed, t
 
 # --- which columns are used -------------------------------------------------------------------------------------------
 
-_ROWS = 20
-_Record = Callable[[Any], list[Example | Dropped]]
+_SAMPLE_ROWS = 20
+_RowParser = Callable[[Any], list[Example | DroppedRow]]
 
 
-def about_turns(examples: Sequence[Example]) -> list[str]:
+def describe_untrained_turns(examples: Sequence[Example]) -> list[str]:
     """Return notices about turns that are read but not trained on."""
-    later = sum(any(LATER in response.meta for response in example.responses) for example in examples)
+    later = sum(any(LATER_TURNS_KEY in response.meta for response in example.responses) for example in examples)
     marked = 0
     for example in examples:
         if not isinstance(example.prompt, str):
@@ -68,10 +76,10 @@ class SampledRows:
 
     def add(self, row: Any) -> None:
         """Keep the row if it is one of the first, or the first with a value in some column."""
-        if not isinstance(row, Mapping) or (len(self.rows) >= _ROWS and self._filled.issuperset(row)):
+        if not isinstance(row, Mapping) or (len(self.rows) >= _SAMPLE_ROWS and self._filled.issuperset(row)):
             return
         new = {name for name, value in row.items() if name not in self._filled and not _is_empty(value)}
-        if new or len(self.rows) < _ROWS:
+        if new or len(self.rows) < _SAMPLE_ROWS:
             self.rows.append(row)
             self._filled |= new
 
@@ -82,41 +90,41 @@ class SampledRows:
         return [name for name in names if name in self._filled]
 
 
-def account(how: Reading, rows: SampledRows, *, responses: bool = True) -> Account:
+def audit_columns(how: Reading, rows: SampledRows, *, responses: bool = True) -> ColumnUsage:
     """Find the used and unused columns by ablation: a column is used if a record changes without it."""
     parse = partial(how.records, responses=responses)
     used: dict[str, str] = {}
     unused: list[str] = []
     for name in rows.columns:
         with_value = [row for row in rows.rows if not _is_empty(row.get(name))][:3]
-        if any(_differs(parse, row, _less(row, name)) for row in with_value):
+        if any(_records_differ(parse, row, _without_key(row, name)) for row in with_value):
             used[name] = how.field_of(name, with_value[0])
-            unused += (f"{key} of {name}" for key in _unused_keys(parse, name, with_value))
+            unused += (f"{key} of {name}" for key in _find_unused_turn_keys(parse, name, with_value))
         elif name != "meta" and not any(_is_repeated(row[name], parse(row)[-1]) for row in with_value):
             unused.append(name)
     may_have_annotator_columns = any(field.startswith("winner.") for field in used.values())
     notices: Iterable[str] = ()
     if unused or may_have_annotator_columns:
-        notices = questions({field: column for column, field in used.items()}, unused, rows.rows)
-    return Account(used, tuple(unused), tuple(notices))
+        notices = ask_about_unused_columns({field: column for column, field in used.items()}, unused, rows.rows)
+    return ColumnUsage(used, tuple(unused), tuple(notices))
 
 
-def _differs(parse: _Record, row: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
-    return [*map(_content, parse(row))] != [*map(_content, parse(other))]
+def _records_differ(parse: _RowParser, row: Mapping[str, Any], other: Mapping[str, Any]) -> bool:
+    return [*map(_comparable_content, parse(row))] != [*map(_comparable_content, parse(other))]
 
 
-def _content(outcome: Example | Dropped) -> Example | None:
-    if isinstance(outcome, Dropped):
+def _comparable_content(outcome: Example | DroppedRow) -> Example | None:
+    if isinstance(outcome, DroppedRow):
         return None
     return replace(outcome, meta={}, where="")
 
 
-def _is_repeated(value: Any, example: Example | Dropped) -> bool:
+def _is_repeated(value: Any, example: Example | DroppedRow) -> bool:
     """Return whether the record already has this text, such as a `prompt` column next to whole conversations.
 
     A copy of one of several responses does not count: it may name the best one.
     """
-    if isinstance(example, Dropped) or not isinstance(value, str):
+    if isinstance(example, DroppedRow) or not isinstance(value, str):
         return False
     texts = [turn.content for turn in as_turns(example.prompt)]
     if len(example.responses) == 1:
@@ -124,7 +132,7 @@ def _is_repeated(value: Any, example: Example | Dropped) -> bool:
     return value.strip() in map(str.strip, texts)
 
 
-def _unused_keys(parse: _Record, name: str, rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def _find_unused_turn_keys(parse: _RowParser, name: str, rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
     """Yield the keys of the turns in column `name` that change no record, such as a timestamp."""
     with_lists = [row for row in rows if isinstance(row[name], list)]
     keys: dict[Any, None] = {}
@@ -132,12 +140,12 @@ def _unused_keys(parse: _Record, name: str, rows: Sequence[Mapping[str, Any]]) -
         if isinstance(turn, Mapping):
             keys |= dict.fromkeys(key for key, value in turn.items() if not _is_empty(value))
     for key in keys:
-        ablated = ({**row, name: [_less(turn, key) for turn in row[name]]} for row in with_lists)
-        if not any(_differs(parse, row, other) for row, other in zip(rows, ablated)):
+        ablated = ({**row, name: [_without_key(turn, key) for turn in row[name]]} for row in with_lists)
+        if not any(_records_differ(parse, row, other) for row, other in zip(rows, ablated)):
             yield str(key)
 
 
-def _less(fields: Any, key: str) -> Any:
+def _without_key(fields: Any, key: str) -> Any:
     if not isinstance(fields, Mapping):
         return fields
     return {name: value for name, value in fields.items() if name != key}
@@ -147,10 +155,12 @@ def _is_empty(value: Any) -> bool:
     return is_missing(value) or value in ([], {})
 
 
-def twice(columns: Account) -> str | None:
+def find_duplicate_column(columns: ColumnUsage) -> str | None:
     """Return a name that two columns share, if either may be meant. Ratings of several responses may share a name."""
-    unclear = [*columns.unused, *(column for column, field in columns.used.items() if is_response(field))]
-    return next((name for name, number in map(counted, unclear) if number > 1 and name in columns.used), None)
+    unclear = [*columns.unused, *(column for column, field in columns.used.items() if is_response_field(field))]
+    return next(
+        (name for name, number in map(split_duplicate_suffix, unclear) if number > 1 and name in columns.used), None
+    )
 
 
 # --- files to records -------------------------------------------------------------------------------------------------
@@ -191,12 +201,12 @@ def read(
         raise UserError(t("on_error is {on_error!r}", on_error), fix=t("Known: {names}", ", ".join(get_args(OnError))))
     chosen = None
     if format != "auto":
-        chosen = named(format, prompts=prompts)
+        chosen = get_format(format, prompts=prompts)
     read_as = read_as or {}
     stored_revisions = [stored["reading"].get("revision", LEGACY_REVISION) for stored in read_as.values()]
     revision = min([revision, *stored_revisions])
     is_legacy = revision == LEGACY_REVISION
-    files = sources(source, merge_splits=is_legacy)
+    files = resolve_sources(source, merge_splits=is_legacy)
     parts: list[tuple[str, Dataset]] = []
     for file in files:
         remaining = None
@@ -216,14 +226,14 @@ def read(
         )
     given = [source] if isinstance(source, str | Path | DataSource) else source
     name = ", ".join(part.name if isinstance(part, DataSource) else str(part) for part in given)
-    dataset = replace(joined([part for _, part in parts]), hashes={name: sha256(files)})
+    dataset = replace(concatenate_datasets([part for _, part in parts]), hashes={name: hash_sources(files)})
     _require_usable(dataset, on_error)
     if prompts:
-        dataset = _prompts(dataset, every_row, is_legacy)
+        dataset = _to_unique_prompts(dataset, every_row, is_legacy)
     else:
-        dataset = _related(dataset, parts, is_legacy)
+        dataset = _relate_records(dataset, parts, is_legacy)
     if facts:
-        dataset = with_facts(dataset, facts)
+        dataset = add_retrieved_context(dataset, facts)
     return dataset
 
 
@@ -256,15 +266,15 @@ def _read_file(
         if before:
             how = Reading.from_json(before["reading"])
         else:
-            how = _reading(first, file.name, chosen, columns, prompts)
+            how = _choose_reading(first, file.name, chosen, columns, prompts)
     except UserError as error:
         can_retry = not chosen and not columns
         if can_retry:
-            columns = described_columns(file.name)
+            columns = read_llamafactory_columns(file.name)
         if not can_retry or not columns:
             error.fix = listed([error.fix, *file.notices()], " ")  # what is not read may be what is missing
             raise
-        how = _reading(first, file.name, None, columns, prompts)
+        how = _choose_reading(first, file.name, None, columns, prompts)
     how = replace(how, revision=revision)
     parsed = _parse_rows(chain(first, rows), how, file.name, prompts, images)
     if before is None and not how.is_legacy and all(len(example.responses) == 1 for example in parsed.examples):
@@ -283,10 +293,10 @@ def _read_file(
     if not chosen and not how.format.prompts and columns_used.unused:
         about_texts = "Each text is learned as it is, without a prompt."
     reading_notices = filter(None, (how.judgements.about, how.about, about_texts))
-    notices = Account(questions=(*file.notices(), *join_notices, *reading_notices))
+    notices = ColumnUsage(questions=(*file.notices(), *join_notices, *reading_notices))
     stored: ReadAs = {
         "reading": how.as_json() | {"joined": bool(join_notices)},
-        "records": records_hash(parsed.examples),
+        "records": hash_records(parsed.examples),
     }
     return Dataset(
         tuple(parsed.examples),
@@ -304,20 +314,20 @@ def _open_rows(
     rows = file.rows()
     notices: list[str] = []
     if join:
-        rows, notices = joined_turns(rows, columns or {})
+        rows, notices = join_related_rows(rows, columns or {})
     return islice(rows, limit), notices
 
 
 def _account_for_columns(
     how: Reading, parsed: _ParsedRows, join_notices: Sequence[str], where: str, prompts: bool
-) -> Account:
+) -> ColumnUsage:
     """Return the used and unused columns of a parsed file, with notices. Raises UserError for duplicate names."""
 
     def joins_rows(column: str) -> bool:  # such a column is used, although it no longer changes any record
         return any(repr(column) in line for line in join_notices)
 
-    columns_used = account(how, parsed.sample, responses=not prompts).reading(joins_rows)
-    if name := twice(columns_used):
+    columns_used = audit_columns(how, parsed.sample, responses=not prompts).reading(joins_rows)
+    if name := find_duplicate_column(columns_used):
         raise UserError(
             t("two columns are called {name!r}", name), where=where, fix="Give each column a name of its own"
         )
@@ -328,7 +338,7 @@ def _account_for_columns(
             "Conversations with rated answers: {n:,}. "
             "Each of their answers is a record of its own, and is counted as a row."
         )
-        columns_used += Account(questions=(t(text, parsed.split_rows),))
+        columns_used += ColumnUsage(questions=(t(text, parsed.split_rows),))
     return columns_used
 
 
@@ -337,7 +347,7 @@ class _ParsedRows:
     """The records of a file, the number of rows that gave several records, and row counts per unread label."""
 
     examples: list[Example] = field(default_factory=list)
-    dropped: list[Dropped] = field(default_factory=list)
+    dropped: list[DroppedRow] = field(default_factory=list)
     sample: SampledRows = field(default_factory=SampledRows)
     split_rows: int = 0
     unread_labels: Counter[str] = field(default_factory=Counter)
@@ -350,11 +360,11 @@ def _parse_rows(
     for where, row in rows:
         outcomes = how.records(row, where, responses=not prompts)
         for outcome in outcomes:
-            if images != "named" and isinstance(outcome, Example) and images_in(outcome.prompt):
+            if images != "named" and isinstance(outcome, Example) and list_prompt_images(outcome.prompt):
                 if images:
-                    outcome = located(outcome, Path(name).expanduser().parent)
+                    outcome = resolve_image_paths(outcome, Path(name).expanduser().parent)
                 else:
-                    outcome = Dropped(where, "has_images")
+                    outcome = DroppedRow(where, "has_images")
             if isinstance(outcome, Example):
                 parsed.examples.append(outcome)
             else:
@@ -367,22 +377,22 @@ def _parse_rows(
     return parsed
 
 
-def located(example: Example, folder: Path) -> Example | Dropped:
+def resolve_image_paths(example: Example, folder: Path) -> Example | DroppedRow:
     """Resolve the record's image paths against the table's `folder`, or else the working directory."""
     assert not isinstance(example.prompt, str)
     turns = []
     for turn in example.prompt:
         if turn.extra.get(IMAGES):
             try:
-                paths = [_found(image, folder) for image in turn.extra[IMAGES]]
+                paths = [_find_image_file(image, folder) for image in turn.extra[IMAGES]]
             except RowError as error:
-                return Dropped(example.where, error.reason, error.detail)
+                return DroppedRow(example.where, error.reason, error.detail)
             turn = replace(turn, extra={**turn.extra, IMAGES: paths})
         turns.append(turn)
     return replace(example, prompt=tuple(turns))
 
 
-def _found(image: str, folder: Path) -> str:
+def _find_image_file(image: str, folder: Path) -> str:
     if image.startswith("data:"):
         return image
     file = Path(image).expanduser()
@@ -392,54 +402,56 @@ def _found(image: str, folder: Path) -> str:
         raise RowError("bad_image", f"there is no file {image[:200]}") from None
 
 
-def _reading(
+def _choose_reading(
     first: Sequence[SourceRow], name: str, chosen: Format | None, columns: Columns | None, prompts: bool
 ) -> Reading:
     """Decide how to read a file that begins with these rows."""
     if isinstance(first[0].row, Example):
-        return Reading(named("preftune"))
+        return Reading(get_format("preftune"))
     readable_rows = [row.row for row in first if not isinstance(row.row, RowError)]
     if not readable_rows and chosen is None:
         error = first[0].row
         raise UserError(
-            t("none of the first rows can be read: {error}", error), where=first[0].where, fix=advice(error.reason)
+            t("none of the first rows can be read: {error}", error),
+            where=first[0].where,
+            fix=get_reason_fix(error.reason),
         )
-    return reading(readable_rows, name, chosen=chosen, columns=columns, prompts=prompts)
+    return detect_reading(readable_rows, name, chosen=chosen, columns=columns, prompts=prompts)
 
 
-def _related(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_legacy: bool) -> Dataset:
+def _relate_records(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_legacy: bool) -> Dataset:
     """Add what follows from several rows: the model that wrote each file, and rankings from rows with one rank each."""
     examples = list(dataset.examples)
     notices: list[str] = []
     if len(files) > 1:
-        examples = by_file([(name, part.examples) for name, part in files])
+        examples = name_models_after_files([(name, part.examples) for name, part in files])
     if is_legacy:
-        rankings = ranked_together(examples)
+        rankings = merge_ranked_rows(examples)
     else:
         rankings = group_ranked_rows(examples)
     if rankings is not None:
-        notices.append(about_rankings(len(examples), len(rankings)))
+        notices.append(describe_rankings(len(examples), len(rankings)))
         examples = rankings
-    notices += about_turns(examples)
-    return replace(dataset, examples=tuple(examples), account=dataset.account + Account(questions=tuple(notices)))
+    notices += describe_untrained_turns(examples)
+    return replace(dataset, examples=tuple(examples), account=dataset.account + ColumnUsage(questions=tuple(notices)))
 
 
-def with_facts(dataset: Dataset, facts: str | Path) -> Dataset:
+def add_retrieved_context(dataset: Dataset, facts: str | Path) -> Dataset:
     """Add the passages retrieved from the documents `facts` to each record's prompt (RAG)."""
-    from preftune.data.facts import open_facts
+    from preftune.data.facts import open_retriever
 
-    documents = open_facts(facts)
-    examples = tuple(map(documents.told, dataset.examples))
-    account = dataset.account + Account(questions=tuple(documents.notices))
+    documents = open_retriever(facts)
+    examples = tuple(map(documents.add_context_to_record, dataset.examples))
+    account = dataset.account + ColumnUsage(questions=tuple(documents.notices))
     hashes = {**dataset.hashes, str(facts): documents.sha256}
     return replace(dataset, examples=examples, hashes=hashes, account=account)
 
 
-IN_WORDS = ("comment", "correction")
+TEXT_FEEDBACK_COLUMNS = ("comment", "correction")
 """Columns with natural-language feedback."""
 
 
-def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
+def _to_unique_prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
     """Return the unique prompts, without responses. `every_row` keeps repeats with a comment or at most one response.
 
     A row's only response becomes its `reference_answer`, if it has none and the response is not labelled false. Among
@@ -462,7 +474,7 @@ def _prompts(dataset: Dataset, every_row: bool, is_legacy: bool) -> Dataset:
         if (
             every_row
             and name in unique
-            and (len(example.responses) < 2 or any(example.meta.get(words) for words in IN_WORDS))
+            and (len(example.responses) < 2 or any(example.meta.get(words) for words in TEXT_FEEDBACK_COLUMNS))
         ):
             name = f"{name}-{number}"
         unique.setdefault(name, replace(bare, id=name))
@@ -474,13 +486,16 @@ def _require_usable(dataset: Dataset, on_error: OnError) -> None:
     unclear = tuple(row for row in dataset.dropped if REASONS[row.reason].stops)
     if unclear:
         dataset = replace(dataset, dropped=unclear)
-    elif may_drop(len(dataset.dropped), dataset.rows, on_error):
+    elif may_drop_rows(len(dataset.dropped), dataset.rows, on_error):
         return
     counts = dataset.dropped_by_reason()
     first = dataset.dropped[0]
-    what = meaning(first.reason) + (f" ({first.detail})" if first.detail else "")
+    what = get_reason_meaning(first.reason) + (f" ({first.detail})" if first.detail else "")
     reasons = listed(
-        (t("{n:,} {reason}: {places}", n, reason, _places(dataset.places(reason))) for reason, n in counts.items()),
+        (
+            t("{n:,} {reason}: {places}", n, reason, _format_locations(dataset.places(reason)))
+            for reason, n in counts.items()
+        ),
         "; ",
     )
     unusable = t(
@@ -493,7 +508,7 @@ def _require_usable(dataset: Dataset, on_error: OnError) -> None:
     fixes = listed((t(REASONS[reason].fix) for reason in counts), "; ")
     skip = ""
     if dataset.examples and not unclear:
-        skip = t(", or {skip}", SKIP)
+        skip = t(", or {skip}", SKIP_HINT)
     has_only_prompts = not dataset.examples and counts.keys() == {"no_response"}
     kind = OnlyPrompts if has_only_prompts else UserError
     raise kind(
@@ -501,7 +516,7 @@ def _require_usable(dataset: Dataset, on_error: OnError) -> None:
     )
 
 
-def _places(places: Sequence[str]) -> str:
+def _format_locations(places: Sequence[str]) -> str:
     """Join the first locations, without repeating the file of the first one."""
     file = places[0].rpartition(":")[0] + ":"
     shown = [places[0], *(place.removeprefix(file) for place in places[1:_ROWS_TO_NAME])]

@@ -13,23 +13,37 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
-from preftune.data.dataset import Dropped
+from preftune.data.dataset import DroppedRow
 from preftune.data.formats import legacy, several
 from preftune.data.formats.table import FIELDS, FORMATS, PROMPT_FORMATS, Format
-from preftune.data.formats.transcripts import columns_of_message, conversation_in
+from preftune.data.formats.transcripts import find_message_columns, parse_text_conversation
 from preftune.data.reasons import RowError
 from preftune.data.records import Example
-from preftune.data.tables.columns import PROMPTS, Columns, Table, as_option, as_typed, renamed, value_at
-from preftune.data.tables.judgements import Judgements, of_each, of_one
-from preftune.data.tables.names import column_names, plain_name, read_name
-from preftune.data.tables.reading import TableReading, looks_like_a_row, proposals, questions_in, read_table
-from preftune.data.tables.values import Scale, are_turns, is_missing, is_truth, structure
+from preftune.data.tables.columns import (
+    PROMPT_FIELDS,
+    Columns,
+    Table,
+    format_columns_option,
+    get_value_at,
+    match_column_spellings,
+    rename_columns,
+)
+from preftune.data.tables.judgements import AnnotationColumns, find_response_annotations, find_shared_rating_scale
+from preftune.data.tables.names import column_names, normalise_name, parse_column_name
+from preftune.data.tables.reading import (
+    TableReading,
+    find_form_questions,
+    looks_like_a_row,
+    read_table,
+    suggest_column_options,
+)
+from preftune.data.tables.values import RatingScale, are_turns, is_boolean, is_missing, parse_structured_text
 from preftune.errors import UserError
 from preftune.language import listed, t
 
 # --- column layouts of published datasets -----------------------------------------------------------------------------
 
-_ASKED = ("prompt", "question", "instruction", "input", "query", "problem", "context")
+_PROMPT_COLUMNS = ("prompt", "question", "instruction", "input", "query", "problem", "context")
 _PAIRS = (
     ("chosen", "rejected"),
     ("chosen_response", "rejected_response"),
@@ -40,13 +54,13 @@ _PAIRS = (
     ("best_answer", "incorrect_answers"),
 )
 LAYOUTS: tuple[Columns, ...] = (
-    *({"prompt": asked, "chosen": good, "rejected": bad} for good, bad in _PAIRS for asked in _ASKED),
+    *({"prompt": asked, "chosen": good, "rejected": bad} for good, bad in _PAIRS for asked in _PROMPT_COLUMNS),
     {"conversations": "trajectory", "chosen": "chosen", "rejected": "rejected"},  # UltraInteract
     {"prompt": "input.messages", "chosen": "preferred_output", "rejected": "non_preferred_output"},  # OpenAI
     *(
         {"query": asked, "responses": responses, "scores": scores}
         for asked, responses, scores in product(
-            _ASKED,
+            _PROMPT_COLUMNS,
             ("responses", "generations", "completions", "candidates", "samples", "outputs", "answers"),
             ("scores", "ratings", "rating", "rewards"),
         )
@@ -79,7 +93,7 @@ _PROMPT_LAYOUTS: tuple[Columns, ...] = (
 )
 
 _ANSWERS = ("reference_answer", "ground_truth", "expected_answer", "solution")
-_BESIDE = (
+_METADATA_COLUMNS = (
     "score",
     "rating",
     "reward",
@@ -94,26 +108,29 @@ _BESIDE = (
     "system",
     "system_prompt",
 )
-_OF_LAYOUTS = (column.partition(".")[0] for known in (*LAYOUTS, *_PROMPT_LAYOUTS) for column in known.values())
-_SPELLINGS = {plain_name(name): name for name in reversed([*FIELDS, *_OF_LAYOUTS, *_BESIDE, *_ANSWERS, "winner"])}
+_LAYOUT_COLUMNS = (column.partition(".")[0] for known in (*LAYOUTS, *_PROMPT_LAYOUTS) for column in known.values())
+_SPELLINGS = {
+    normalise_name(name): name
+    for name in reversed([*FIELDS, *_LAYOUT_COLUMNS, *_METADATA_COLUMNS, *_ANSWERS, "winner"])
+}
 """Names of columns that formats know, by their plain spelling."""
 
 
-def is_known(name: str) -> bool:
+def is_known_column(name: str) -> bool:
     """Return whether a format knows a column of this name, in any spelling."""
-    if plain_name(name) in _SPELLINGS:
+    if normalise_name(name) in _SPELLINGS:
         return True
-    parsed = read_name(name)
+    parsed = parse_column_name(name)
     return bool(parsed.side) and parsed.role in ("response", "text", "model", "score", "rank", "votes", "label")
 
 
 @lru_cache
-def _spelled(names: tuple[str, ...]) -> tuple[str, ...] | None:
+def _respell_names(names: tuple[str, ...]) -> tuple[str, ...] | None:
     """Return the names as the formats spell them (`Prompt ` is `prompt`); None if nothing changes."""
     taken = set(names)
     respelled = []
     for name in names:
-        usual = _SPELLINGS.get(plain_name(name), name)
+        usual = _SPELLINGS.get(normalise_name(name), name)
         if usual not in taken:
             name = usual
             taken.add(usual)
@@ -123,17 +140,17 @@ def _spelled(names: tuple[str, ...]) -> tuple[str, ...] | None:
     return tuple(respelled)
 
 
-def spelled(row: Any) -> Any:
+def respell_columns(row: Any) -> Any:
     """Return the row with its column names spelled as in the formats."""
     if not isinstance(row, Mapping):
         return row
-    names = _spelled(tuple(row))
+    names = _respell_names(tuple(row))
     if names is None:
         return row
     return dict(zip(names, row.values(), strict=True))
 
 
-def layout(rows: Sequence[Any], *, prompts: bool) -> Columns | None:
+def detect_layout(rows: Sequence[Any], *, prompts: bool) -> Columns | None:
     """Return the known layout that more than half of the rows have."""
     layouts = LAYOUTS + _PROMPT_LAYOUTS if prompts else LAYOUTS
     votes = Counter(_index_of_first_fit(row, layouts) for row in rows)
@@ -144,23 +161,23 @@ def layout(rows: Sequence[Any], *, prompts: bool) -> Columns | None:
 
 
 def _index_of_first_fit(row: Any, layouts: Sequence[Columns]) -> int:
-    return next((index for index, columns in enumerate(layouts) if _fits(row, columns)), -1)
+    return next((index for index, columns in enumerate(layouts) if _fits_layout(row, columns)), -1)
 
 
-def _fits(row: Any, columns: Columns) -> bool:
+def _fits_layout(row: Any, columns: Columns) -> bool:
     try:
-        values = [value_at(row, column) for column in columns.values()]
+        values = [get_value_at(row, column) for column in columns.values()]
         responses = {"response", "completion", "answer", "output"} & row.keys() - {*columns.values()}
-        if "rejected" in columns and responses and all(is_missing(value) or is_truth(value) for value in values[1:]):
+        if "rejected" in columns and responses and all(is_missing(value) or is_boolean(value) for value in values[1:]):
             return False  # these columns are labels of the response
-        if "messages" in columns and not isinstance(values[0], list) and not conversation_in(str(values[0])):
+        if "messages" in columns and not isinstance(values[0], list) and not parse_text_conversation(str(values[0])):
             return False
         return all(isinstance(value, str | list | int | float | None) or "role" in value for value in values)
     except KeyError:
         return False
 
 
-_LISTS = {
+_LIST_COLUMNS = {
     "responses",
     "completions",
     "answers",
@@ -183,40 +200,40 @@ _LISTS = {
 """Column names that imply a list."""
 
 
-def lists_in(rows: Sequence[Any]) -> frozenset[str]:
+def find_list_columns(rows: Sequence[Any]) -> frozenset[str]:
     """Return the columns with lists or conversations printed as text, as in CSV files: `[{'role': 'user', ...}]`."""
     columns = set()
     for row in rows:
         if not isinstance(row, Mapping):
             continue
         for name, value in row.items():
-            if isinstance(value, str) and as_list(name, value) is not value:
+            if isinstance(value, str) and parse_list_cell(name, value) is not value:
                 columns.add(name)
     return frozenset(columns)
 
 
-def as_list(name: str, text: str) -> Any:
+def parse_list_cell(name: str, text: str) -> Any:
     """Parse a cell if it is a conversation, or a list in a column named like one. Other JSON answers stay text."""
-    value = structure(text)
+    value = parse_structured_text(text)
     if isinstance(value, Mapping) and {"role", "content"} <= value.keys():  # an answer as an API sends it
         value = [value]
     if are_turns(value):
         return value
-    if isinstance(value, list) and value and plain_name(name).rpartition("_")[2] in _LISTS:
+    if isinstance(value, list) and value and normalise_name(name).rpartition("_")[2] in _LIST_COLUMNS:
         return value
     return text
 
 
-def require(columns: Columns, rows: Sequence[Any], where: str) -> None:
+def validate_column_mapping(columns: Columns, rows: Sequence[Any], where: str) -> None:
     """Raise UserError for an unknown field, and for a column that no row has."""
     for name, column in columns.items():
-        if not is_known(name):
+        if not is_known_column(name):
             near = difflib.get_close_matches(name, _SPELLINGS.values(), n=1)
             guess = t("Did you mean {near}? ", near[0]) if near else ""
             what = t("{field!r} is no field of a known format", name)
             fix = guess + t("Known: {names}", ", ".join(FIELDS))
             raise UserError(what, where="--columns", fix=fix)
-        if all(isinstance(renamed(row, {name: column}), RowError) for row in rows):
+        if all(isinstance(rename_columns(row, {name: column}), RowError) for row in rows):
             names = ", ".join(_list_column_names(row for row in rows if isinstance(row, Mapping)))
             fix = t("Correct --columns; the columns are: {names}", names)
             raise UserError(t("there is no column {column!r} for {field}", column, name), where=where, fix=fix)
@@ -226,11 +243,11 @@ def _list_column_names(rows: Iterable[Mapping[str, Any]]) -> list[str]:
     return list(dict.fromkeys(name for row in rows for name in row))
 
 
-OF_LLAMAFACTORY = {"prompt": "instruction", "query": "input", "response": "output", "messages": "conversations"}
+LLAMAFACTORY_FIELDS = {"prompt": "instruction", "query": "input", "response": "output", "messages": "conversations"}
 """Maps LLaMA-Factory's column roles to our fields."""
 
 
-def described_columns(file: str) -> Columns:
+def read_llamafactory_columns(file: str) -> Columns:
     """Return the column mapping in a `dataset_info.json` next to the file; empty if none describes it."""
     path = Path(file)
     try:
@@ -246,16 +263,18 @@ def described_columns(file: str) -> Columns:
             and isinstance(entry.get("columns"), Mapping)
         ):
             return {
-                OF_LLAMAFACTORY.get(field, field): str(column) for field, column in entry["columns"].items() if column
+                LLAMAFACTORY_FIELDS.get(field, field): str(column)
+                for field, column in entry["columns"].items()
+                if column
             }
     return {}
 
 
 # --- the format of a file ---------------------------------------------------------------------------------------------
 
-_IMPORT = "Run `preftune feedback import FILE`, then use data=feedback:./feedback"
+_IMPORT_FIX = "Run `preftune feedback import FILE`, then use data=feedback:./feedback"
 DATA_SET = "this data set"
-_OF_TOOLS = {
+_TOOL_EXPORT_COLUMNS = {
     "Potato": ({"instance_id_to_label_to_value"},),
     "Label Studio": ({"data", "annotations"}, {"data", "completions"}, {"annotator", "annotation_id", "lead_time"}),
     "Argilla": ({"fields", "responses"}, {"_server_id"}),
@@ -267,17 +286,17 @@ _OF_TOOLS = {
 """Columns that identify exports of annotation tools; the last ones are those of MQM and of Fine-grained RLHF."""
 
 
-def tool_of(row: Mapping[str, Any]) -> str:
+def detect_annotation_tool(row: Mapping[str, Any]) -> str:
     """Return the annotation tool that exported this row; "" for other rows."""
-    for tool, exports in _OF_TOOLS.items():
+    for tool, exports in _TOOL_EXPORT_COLUMNS.items():
         if any(columns <= row.keys() for columns in exports):
             return tool
-    if any(name.endswith(".responses.users") or is_of_argilla_1(value) for name, value in row.items()):
+    if any(name.endswith(".responses.users") or is_argilla_v1_answers(value) for name, value in row.items()):
         return "Argilla"
     return ""
 
 
-def is_of_argilla_1(value: Any) -> bool:
+def is_argilla_v1_answers(value: Any) -> bool:
     """Return whether a cell has the answers to a question as Argilla 1 wrote them."""
     if not isinstance(value, list) or not value:
         return False
@@ -300,7 +319,7 @@ class Reading:
     columns: Columns = field(default_factory=dict)
     given: bool = False
     lists: frozenset[str] = frozenset()
-    judgements: Judgements = field(default_factory=Judgements)
+    judgements: AnnotationColumns = field(default_factory=AnnotationColumns)
     models: Mapping[str, str] = field(default_factory=dict)
     """Model names taken from the names of response columns: {"model_a": "gpt-4"}."""
     about: str = ""
@@ -325,7 +344,9 @@ class Reading:
     @classmethod
     def from_json(cls, known: Mapping[str, Any]) -> Reading:
         """Restore a reading from the result of `as_json`."""
-        judgements = Judgements(known["judgements"], {field: Scale(*scale) for field, scale in known["scales"].items()})
+        judgements = AnnotationColumns(
+            known["judgements"], {field: RatingScale(*scale) for field, scale in known["scales"].items()}
+        )
         form = (FORMATS | PROMPT_FORMATS)[known["format"]]
         revision = known.get("revision", legacy.LEGACY_REVISION)
         return cls(
@@ -345,36 +366,36 @@ class Reading:
 
     def row(self, row: Any) -> Any:
         """Return the row as the format expects it."""
-        if isinstance(row, Mapping) and not _SEEN.isdisjoint(row):
-            media = [name for name in row if name in _SEEN and row[name]]
+        if isinstance(row, Mapping) and not _UNSUPPORTED_MEDIA_COLUMNS.isdisjoint(row):
+            media = [name for name in row if name in _UNSUPPORTED_MEDIA_COLUMNS and row[name]]
             if media:
                 return RowError("has_video", ", ".join(media))
-        row = _parsed(row, self.lists)
+        row = _parse_list_cells(row, self.lists)
         annotations = self.judgements.columns
         if self.is_legacy:
             label_columns = [annotations[name] for name in ("label", "bad") if name in annotations]
             row = legacy.flip_negative_labels(row, label_columns)
-            return legacy.restore_row(self._renamed(self.judgements.added_to(row)), self.format)
-        row = self._renamed(self.judgements.added_to(_with_nested(row, annotations.values())))
+            return legacy.restore_row(self._renamed(self.judgements.add_to_row(row)), self.format)
+        row = self._renamed(self.judgements.add_to_row(_with_nested(row, annotations.values())))
         if self.format.name == "two-responses" and isinstance(row, Mapping):
             return several.without_response_metadata(row)
         return row
 
     def _renamed(self, row: Any) -> Any:
         if self.given:
-            row = renamed(row, self.columns, given=True)
+            row = rename_columns(row, self.columns, given=True)
             if self.models and isinstance(row, Mapping):
                 row = {**self.models, **row}
-        row = _parsed(spelled(row), self.lists)
+        row = _parse_list_cells(respell_columns(row), self.lists)
         if self.columns and not self.given:
-            row = renamed(row, self.columns)
+            row = rename_columns(row, self.columns)
         return row
 
-    def record(self, row: Any, where: str = "", *, responses: bool = True) -> Example | Dropped:
+    def record(self, row: Any, where: str = "", *, responses: bool = True) -> Example | DroppedRow:
         """Return the last record of a row, or the reason why there is none."""
         return self.records(row, where, responses=responses)[-1]
 
-    def records(self, row: Any, where: str = "", *, responses: bool = True) -> list[Example | Dropped]:
+    def records(self, row: Any, where: str = "", *, responses: bool = True) -> list[Example | DroppedRow]:
         """Return all records of a row, or the reasons why there are none."""
         if self.is_legacy:
             return [legacy.restore_record(self.format.record(self.row(row), where, responses=responses), self.format)]
@@ -384,7 +405,7 @@ class Reading:
         """Return the format's field for a column of this row."""
         name = column
         if not self.given:
-            name = dict(zip(row, spelled(row), strict=True))[column]
+            name = dict(zip(row, respell_columns(row), strict=True))[column]
         fields = {}
         for field_name, path in (*self.judgements.names.items(), *self.columns.items()):
             top_column = path if path in row else path.partition(".")[0]
@@ -392,7 +413,7 @@ class Reading:
         return fields.get(column) or fields.get(name, name)
 
 
-_ORDINARY = frozenset(
+_GENERIC_FORMATS = frozenset(
     {
         "hh",
         "question-answer",
@@ -409,11 +430,11 @@ _ORDINARY = frozenset(
     }
 )
 """Formats with generic column names: a table may have these columns and further ones that matter."""
-_SPOKEN = {"user": "prompt", "assistant": "completion"}
-_SEEN = frozenset({"video", "videos", "audio", "audios"})
+_ROLE_FIELDS = {"user": "prompt", "assistant": "completion"}
+_UNSUPPORTED_MEDIA_COLUMNS = frozenset({"video", "videos", "audio", "audios"})
 
 
-def reading(
+def detect_reading(
     rows: Sequence[Any], where: str, *, chosen: Format | None, columns: Columns | None, prompts: bool
 ) -> Reading:
     """Decide how to read a file from its first rows: in a published format that covers all texts, else as a table.
@@ -424,45 +445,47 @@ def reading(
     given = bool(columns)
     verdict = (columns or {}).get("winner", "")
     if columns:
-        columns = {_SPOKEN.get(field, field): column for field, column in as_typed(columns, rows).items()}
-        require(columns, rows, where)
+        columns = {
+            _ROLE_FIELDS.get(field, field): column for field, column in match_column_spellings(columns, rows).items()
+        }
+        validate_column_mapping(columns, rows, where)
         annotations = [column for field, column in columns.items() if field in ("label", "score", "rank")]
         typed = [_with_nested(row, annotations) for row in typed]
-        rows = _sound(renamed(_with_nested(row, annotations), columns, given=True) for row in rows)
-    rows = [spelled(row) for row in rows]
-    lists = lists_in([*typed, *rows])
-    rows = [_parsed(row, lists) for row in rows]
+        rows = _drop_row_errors(rename_columns(_with_nested(row, annotations), columns, given=True) for row in rows)
+    rows = [respell_columns(row) for row in rows]
+    lists = find_list_columns([*typed, *rows])
+    rows = [_parse_list_cells(row, lists) for row in rows]
     published = None
     if not chosen:
-        published = next(filter(None, _formats_of(rows, prompts)), None)
+        published = next(filter(None, _iter_row_formats(rows, prompts)), None)
     renames: Columns = {}
     if not chosen and not given and not published:
-        renames = layout(rows, prompts=prompts) or {}
+        renames = detect_layout(rows, prompts=prompts) or {}
     if renames:
-        rows = _sound(renamed(row, renames) for row in rows)
-        published = next(filter(None, _formats_of(rows, prompts)), None)
+        rows = _drop_row_errors(rename_columns(row, renames) for row in rows)
+        published = next(filter(None, _iter_row_formats(rows, prompts)), None)
     table = replace(read_table(typed, columns or {}), verdict=verdict)
     if (
         not chosen
         and table.is_complete(prompts=prompts)
-        and not _has_all(published, typed, table, columns or renames, prompts=prompts)
+        and not _covers_table(published, typed, table, columns or renames, prompts=prompts)
     ):
-        return _by_columns(table, typed, lists)
-    form = chosen or recognise(rows, where, prompts=prompts, typed=typed)
+        return _reading_from_table(table, typed, lists)
+    form = chosen or detect_format(rows, where, prompts=prompts, typed=typed)
     if chosen and form.name == table.format and not any(map(form.recognise, rows)):
-        return _by_columns(table, typed, lists, form)
-    judgements = Judgements()
-    if _of_single_responses(form, rows):
-        judgements = of_one(Table(typed, columns or {}))
-    return Reading(form, _without(columns or renames, judgements), given, lists, judgements)
+        return _reading_from_table(table, typed, lists, form)
+    judgements = AnnotationColumns()
+    if _has_single_responses(form, rows):
+        judgements = find_response_annotations(Table(typed, columns or {}))
+    return Reading(form, _without_annotation_columns(columns or renames, judgements), given, lists, judgements)
 
 
-def _without(columns: Columns, judgements: Judgements) -> Columns:
+def _without_annotation_columns(columns: Columns, judgements: AnnotationColumns) -> Columns:
     """Return the columns that are only renamed. Annotation columns are converted to numbers and labels instead."""
     return {field: column for field, column in columns.items() if field not in judgements.columns}
 
 
-def _has_all(
+def _covers_table(
     form: Format | None, typed: Sequence[Any], table: TableReading, columns: Columns, *, prompts: bool
 ) -> bool:
     """Return whether a published format reads the table's prompt and every response, after renaming `columns`."""
@@ -471,24 +494,34 @@ def _has_all(
     if form.name == "two-responses" and "winner" in columns:
         return False  # the user names a different verdict from the published one
     is_flat = not any(isinstance(value, list | Mapping) for row in typed for value in row.values())
-    if form.name not in _ORDINARY or not (is_flat or form.name == "plain-text"):
+    if form.name not in _GENERIC_FORMATS or not (is_flat or form.name == "plain-text"):
         return True
     covered = {columns.get(field, field) for field in (*form.fields, "input")}
-    names = dict(zip(typed[0], spelled(typed[0]), strict=True))
+    names = dict(zip(typed[0], respell_columns(typed[0]), strict=True))
     needed = table.texts
     if prompts:
-        needed = [column for field, column in table.columns.items() if field in PROMPTS]
+        needed = [column for field, column in table.columns.items() if field in PROMPT_FIELDS]
     return all(column in covered or names.get(column) in covered for column in needed)
 
 
-def _by_columns(table: TableReading, rows: Sequence[Any], lists: frozenset[str], form: Format | None = None) -> Reading:
+def _reading_from_table(
+    table: TableReading, rows: Sequence[Any], lists: frozenset[str], form: Format | None = None
+) -> Reading:
     """Return the reading of a table whose columns have fields."""
     form = form or (FORMATS | PROMPT_FORMATS)[table.format]
     if table.format in ("trl-completion", "alpaca"):
-        judgements = of_one(Table(rows, table.columns))
+        judgements = find_response_annotations(Table(rows, table.columns))
     else:
-        judgements = of_each(Table(rows, table.columns))
-    return Reading(form, _without(table.columns, judgements), True, lists, judgements, table.in_names, table.about)
+        judgements = find_shared_rating_scale(Table(rows, table.columns))
+    return Reading(
+        form,
+        _without_annotation_columns(table.columns, judgements),
+        True,
+        lists,
+        judgements,
+        table.values_from_names,
+        table.about,
+    )
 
 
 def _with_nested(row: Any, columns: Iterable[str]) -> Any:
@@ -498,45 +531,45 @@ def _with_nested(row: Any, columns: Iterable[str]) -> Any:
     nested: dict[str, Any] = {column: None for column in columns if "." in column and column not in row}
     for column in nested:
         with suppress(KeyError):
-            nested[column] = value_at(row, column)
+            nested[column] = get_value_at(row, column)
     if not nested:
         return row
     return {**row, **nested}
 
 
-def _parsed(row: Any, lists: frozenset[str]) -> Any:
+def _parse_list_cells(row: Any, lists: frozenset[str]) -> Any:
     """Parse the lists that are written as text in the columns `lists`."""
     if not lists or not isinstance(row, Mapping):
         return row
-    return {**row, **{name: as_list(name, row[name]) for name in lists if isinstance(row.get(name), str)}}
+    return {**row, **{name: parse_list_cell(name, row[name]) for name in lists if isinstance(row.get(name), str)}}
 
 
-def _of_single_responses(form: Format, rows: Sequence[Any]) -> bool:
+def _has_single_responses(form: Format, rows: Sequence[Any]) -> bool:
     """Return whether the rows hold one response each, so that a rating or a label refers to that response."""
     records = map(form.record, rows)
     first = next((record for record in records if isinstance(record, Example)), None)
     return first is not None and len(first.responses) == 1 and not first.responses[0].steps
 
 
-def _sound(rows: Iterable[Any]) -> list[Any]:
+def _drop_row_errors(rows: Iterable[Any]) -> list[Any]:
     return [row for row in rows if not isinstance(row, RowError)]
 
 
-def _formats_of(rows: Sequence[Any], prompts: bool) -> Iterator[Format | None]:
+def _iter_row_formats(rows: Sequence[Any], prompts: bool) -> Iterator[Format | None]:
     """Yield the published format of each row, or None."""
-    candidates = formats(prompts=prompts).values()
+    candidates = candidate_formats(prompts=prompts).values()
     for row in rows:
         yield next((form for form in candidates if form.recognise(row)), None)
 
 
-def formats(*, prompts: bool) -> dict[str, Format]:
+def candidate_formats(*, prompts: bool) -> dict[str, Format]:
     """Return all formats, in the order in which they are tried."""
     return {**PROMPT_FORMATS, **FORMATS} if prompts else FORMATS
 
 
-def named(name: str, *, prompts: bool = False) -> Format:
+def get_format(name: str, *, prompts: bool = False) -> Format:
     """Return the format of this name. Raises UserError with the nearest names."""
-    known = formats(prompts=prompts)
+    known = candidate_formats(prompts=prompts)
     if name in known:
         return known[name]
     near = difflib.get_close_matches(name, known, n=3, cutoff=0.4)
@@ -546,12 +579,14 @@ def named(name: str, *, prompts: bool = False) -> Format:
     raise UserError(t("unknown format {name!r}", name), fix=guess + t("Known: auto, {names}", ", ".join(known)))
 
 
-def recognise(rows: Sequence[Any], where: str, *, prompts: bool = False, typed: Sequence[Any] | None = None) -> Format:
+def detect_format(
+    rows: Sequence[Any], where: str, *, prompts: bool = False, typed: Sequence[Any] | None = None
+) -> Format:
     """Return the format of more than half of the rows, or raise UserError. `typed` has the file's column names."""
-    votes = Counter(form.name if form else "" for form in _formats_of(rows, prompts))
+    votes = Counter(form.name if form else "" for form in _iter_row_formats(rows, prompts))
     name, count = votes.most_common(1)[0]
     if name and 2 * count > len(rows):
-        return formats(prompts=prompts)[name]
+        return candidate_formats(prompts=prompts)[name]
     seen = ", ".join(f"{name} ({count})" for name, count in votes.items() if name)
     if seen:
         what = t("the first {n} rows have no common format: {formats}, unknown ({unknown})", len(rows), seen, votes[""])
@@ -566,17 +601,17 @@ def _explain_unknown_format(rows: Sequence[Any], typed: Sequence[Any], where: st
         return UserError(
             "no row is a JSON object with fields", where=where, fix='Write each row as {"field": value, ...}'
         )
-    if any(tool_of(row) not in ("", DATA_SET) for row in objects):
-        return UserError("these are votes from Argilla, Label Studio or Potato", where=where, fix=_IMPORT)
+    if any(detect_annotation_tool(row) not in ("", DATA_SET) for row in objects):
+        return UserError("these are votes from Argilla, Label Studio or Potato", where=where, fix=_IMPORT_FIX)
     first = objects[0]
-    if questions_in(first):
+    if find_form_questions(first):
         what = "each column is a question with its responses, and each row what a person chose"
-        return UserError(what, where=where, fix=_IMPORT)
+        return UserError(what, where=where, fix=_IMPORT_FIX)
     names = _list_column_names(objects)
     learn_text = ""
-    if isinstance(spelled(first).get("text"), str):
+    if isinstance(respell_columns(first).get("text"), str):
         learn_text = t(". To learn the text as it is, set data.format=plain-text")
-    if message := columns_of_message(first):
+    if message := find_message_columns(first):
         speaker, text = message
         what = t(
             "each row is a message of somebody ({speaker!r}: {text!r}), and not a prompt with its response",
@@ -590,24 +625,25 @@ def _explain_unknown_format(rows: Sequence[Any], typed: Sequence[Any], where: st
         fix = t(fix, speaker)
         return UserError(what, where=where, fix=fix + learn_text)
     starts_with_prompt = any(form.recognise(row) for form in PROMPT_FORMATS.values() for row in rows[:1])
-    if starts_with_prompt or layout(rows, prompts=True):
+    if starts_with_prompt or detect_layout(rows, prompts=True):
         fix = t(
             "Use them with an online method such as grpo. If a column holds responses, name it, e.g. {columns}",
-            proposals(objects),
+            suggest_column_options(objects),
         )
         if len(names) == 1:
             fix += t(
-                ". To learn the text itself, as in continued pretraining: {columns}", as_option({"text": names[0]})
+                ". To learn the text itself, as in continued pretraining: {columns}",
+                format_columns_option({"text": names[0]}),
             )
         return OnlyPrompts("the rows are prompts without responses", where=where, fix=fix)
-    if plain_name(names[0]) in column_names("form"):
+    if normalise_name(names[0]) in column_names("form"):
         fix = t("Write what was judged in rows: prompt, response_a, response_b, annotator and winner")
         return UserError(
             t("these are the answers to a form, with the columns {names}", ", ".join(names)),
             where=where,
             fix=fix + learn_text,
         )
-    fix = t("Say what they are, e.g. {columns}", proposals(objects))
+    fix = t("Say what they are, e.g. {columns}", suggest_column_options(objects))
     if looks_like_a_row(names):
         fix = t("If this is the first record, write a row with names above it, such as prompt,response. {fix}", fix)
     return UserError(t("unknown format with the columns {names}", ", ".join(names)), where=where, fix=fix + learn_text)

@@ -9,26 +9,43 @@ from functools import lru_cache
 from itertools import chain, combinations
 from typing import Any, NamedTuple
 
-from preftune.data.formats.fields import Row, example, judged, need, need_list, prompt_in, ranking
+from preftune.data.formats.fields import (
+    Row,
+    attach_scores_and_ranks,
+    build_example,
+    build_preference_example,
+    find_row_prompt,
+    require_fields,
+    require_list,
+)
 from preftune.data.formats.turn_labels import read_turn_feedback
 from preftune.data.formats.turns import (
+    alternate_roles,
     as_turns,
-    exchanges,
-    in_turn,
-    last_turns,
-    messages,
-    prompt_of,
-    response_of,
-    text_of,
-    transcripts,
+    parse_messages,
+    parse_paddlenlp_turns,
+    parse_prompt_value,
+    parse_response,
+    require_text,
+    split_shared_conversations,
+    split_shared_transcripts,
     without_response,
 )
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Message, Response
-from preftune.data.tables.models import by_model
-from preftune.data.tables.names import ATTRIBUTES, SIDE_WORDS, column_names, plain_name
-from preftune.data.tables.values import is_missing, is_truth, score, structure, truth
-from preftune.data.tables.verdicts import best, is_both_bad, is_skip, legend, on_screen, ranks, towards_first, worst
+from preftune.data.tables.models import with_model_name
+from preftune.data.tables.names import ATTRIBUTES, SIDE_WORDS, column_names, normalise_name
+from preftune.data.tables.values import is_boolean, is_missing, parse_boolean, parse_score, parse_structured_text
+from preftune.data.tables.verdicts import (
+    is_both_bad,
+    is_skip,
+    names_swapped_position,
+    parse_loser,
+    parse_ranking,
+    parse_scale_legend,
+    parse_winner,
+    preference_for_first,
+)
 
 # --- in a list --------------------------------------------------------------------------------------------------------
 
@@ -38,7 +55,7 @@ _SCORES = ("score", "rating", "reward")
 _LISTED_SCORES = ("scores", "rewards", "ratings")
 
 
-def has_objects(row: Row) -> bool:
+def has_response_objects(row: Row) -> bool:
     """Return whether the row has a prompt and a list of response objects, each with a rank, score or model."""
     if {*column_names("prompt")}.isdisjoint(row):
         return False
@@ -58,13 +75,13 @@ def _first_value(item: Mapping[str, Any], names: Sequence[str]) -> Any:
     return next((item[name] for name in names if name in item), None)
 
 
-def listed(row: Row) -> Example:
+def parse_response_list(row: Row) -> Example:
     """Parse a list of responses. Rank 1 is the best, or rank 0 if it occurs.
 
     The list holds texts with parallel lists of scores or ranks (RRHF, distilabel), objects that carry theirs (Nectar,
     UltraFeedback, NeMo RL), or texts keyed by domain (DSP).
     """
-    prompt, used = prompt_in(row)
+    prompt, used = find_row_prompt(row)
     column = next((name for name in column_names("responses") if isinstance(row.get(name), list | Mapping)), None)
     if column is None:
         raise RowError("wrong_type", "there is no list of responses")
@@ -73,53 +90,57 @@ def listed(row: Row) -> Example:
     is_by_domain = isinstance(items, Mapping)
     if is_by_domain:
         items = [{"text": text, "domain": domain} for domain, text in items.items()]
-    replies = _with_labels([_reply(item, prompt_cell) for item in items], row.get("labels"))
+    replies = _with_labels([_parse_list_item(item, prompt_cell) for item in items], row.get("labels"))
     if items and not is_by_domain and all(isinstance(item, Mapping) and "role" not in item for item in items):
         places = [_first_value(item, _RANKS) for item in items]
-        responses = judged(replies, scores=[*map(_points, items)], ranks=places, best=0 if 0 in places else 1)
-        return example(row, prompt, responses, (column, *used))
+        responses = attach_scores_and_ranks(
+            replies, scores=[*map(_read_item_score, items)], ranks=places, best=0 if 0 in places else 1
+        )
+        return build_example(row, prompt, responses, (column, *used))
     if used == ("query",):
         prompt = as_turns(prompt)
     elif used == ("messages",):
         prompt = without_response(as_turns(prompt), replies)
     score_column = next((name for name in _LISTED_SCORES if isinstance(row.get(name), list)), "scores")
-    responses = judged(replies, scores=row.get(score_column), ranks=row.get("ranks"))
-    return example(row, prompt, responses, (column, *used, score_column, "ranks"))
+    responses = attach_scores_and_ranks(replies, scores=row.get(score_column), ranks=row.get("ranks"))
+    return build_example(row, prompt, responses, (column, *used, score_column, "ranks"))
 
 
-def _reply(item: Any, prompt_cell: Any) -> Response:
+def _parse_list_item(item: Any, prompt_cell: Any) -> Response:
     """Parse a response that is a text, a message, or an object with its text, model and metadata."""
     if not isinstance(item, Mapping) or "role" in item:
-        return response_of(item, prompt_cell)
+        return parse_response(item, prompt_cell)
     text_key = next((name for name in _TEXTS if name in item), None)
     if text_key is None:
         raise RowError("missing_field", "a response without its text")
-    used = (text_key, "model", *_RANKS, *_SCORES, *_WHOLE)
+    used = (text_key, "model", *_RANKS, *_SCORES, *_OVERALL_SCORE_FIELDS)
     meta = {name: value for name, value in item.items() if name not in used and value}
-    response = replace(response_of(item[text_key], prompt_cell), label=read_turn_feedback(item).label, meta=meta)
-    return by_model(response, item.get("model"))
+    response = replace(parse_response(item[text_key], prompt_cell), label=read_turn_feedback(item).label, meta=meta)
+    return with_model_name(response, item.get("model"))
 
 
 def _with_labels(responses: list[Response], labels: Any) -> list[Response]:
     """Attach the labels of a parallel list, if that has true or false for each response."""
     if not isinstance(labels, list) or len(labels) != len(responses):
         return responses
-    if not all(is_truth(value) or is_missing(value) for value in labels):
+    if not all(is_boolean(value) or is_missing(value) for value in labels):
         return responses
-    return [replace(response, label=truth(value)) for response, value in zip(responses, labels, strict=True)]
+    return [replace(response, label=parse_boolean(value)) for response, value in zip(responses, labels, strict=True)]
 
 
-_WHOLE = {"overall_score": "overall", "fine-grained_score": "fine_grained"}
+_OVERALL_SCORE_FIELDS = {"overall_score": "overall", "fine-grained_score": "fine_grained"}
 
 
-def _points(item: Mapping[str, Any]) -> Any:
+def _read_item_score(item: Mapping[str, Any]) -> Any:
     """Return the score of a response object; for UltraFeedback, its scores by aspect."""
-    ratings = {name: item.get(column) for column, name in _WHOLE.items()} | dict(item.get("annotations") or {})
+    ratings = {name: item.get(column) for column, name in _OVERALL_SCORE_FIELDS.items()} | dict(
+        item.get("annotations") or {}
+    )
     by_aspect = {}
     for name, rating in ratings.items():
         if isinstance(rating, Mapping):
             rating = rating.get("Rating")
-        value = score(rating)
+        value = parse_score(rating)
         if value is not None:
             by_aspect[name] = value
     return by_aspect or _first_value(item, _SCORES)
@@ -131,49 +152,57 @@ def _join_prefix(prefix: Any) -> Any:
     return prefix
 
 
-def pro(row: Row) -> Example:
+def parse_pro(row: Row) -> Example:
     """Parse PRO: a prefix, a suffix and a reward for each response. A prefix is a text, or a list of texts to join."""
-    prefixes, suffixes, rewards = (need_list(value, name) for value, name in zip(need(row, *_PRO), _PRO, strict=True))
+    prefixes, suffixes, rewards = (
+        require_list(value, name) for value, name in zip(require_fields(row, *_PRO), _PRO, strict=True)
+    )
     prompts = [_join_prefix(prefix) for prefix in prefixes]
     if len(prompts) != len(suffixes):
         raise RowError("wrong_response_count", f"{len(prompts)} prefixes and {len(suffixes)} suffixes")
     if any(prompt != prompts[0] for prompt in prompts):
         raise RowError("prompts_differ")
     more = {name: value for name, value in row.items() if name not in _PRO}
-    return listed({**more, "prompt": prompts[0] if prompts else "", "responses": suffixes, "scores": rewards})
+    return parse_response_list(
+        {**more, "prompt": prompts[0] if prompts else "", "responses": suffixes, "scores": rewards}
+    )
 
 
 _PRO = ("prefix", "suffix", "reward")
 
 
-def hh(row: Row) -> Example:
+def parse_hh(row: Row) -> Example:
     """Parse Anthropic HH-RLHF, where `chosen` and `rejected` are whole transcripts."""
-    chosen, rejected = (text_of(value, field="a transcript") for value in need(row, "chosen", "rejected"))
+    chosen, rejected = (
+        require_text(value, field="a transcript") for value in require_fields(row, "chosen", "rejected")
+    )
     if not chosen.strip() or not rejected.strip():
         raise RowError("empty_response", "a whole transcript is blank")
     if chosen == rejected:
         raise RowError("identical_responses")
-    prompt, (better, worse) = transcripts((chosen, rejected))
-    return ranking(row, prompt, [better], [worse], ("chosen", "rejected"))
+    prompt, (better, worse) = split_shared_transcripts((chosen, rejected))
+    return build_preference_example(row, prompt, [better], [worse], ("chosen", "rejected"))
 
 
-def text_score(row: Row) -> Example:
+def parse_scored_transcripts(row: Row) -> Example:
     """Parse DSP, APO and WebGPT: whole transcripts in `text` and their scores in `score`."""
-    texts, scores = (need_list(value, name) for value, name in zip(need(row, "text", "score"), ("text", "score")))
+    texts, scores = (
+        require_list(value, name) for value, name in zip(require_fields(row, "text", "score"), ("text", "score"))
+    )
     if len(texts) < 2:
         raise RowError("wrong_response_count", f"{len(texts)} texts")
-    prompt, replies = transcripts([text_of(text) for text in texts])
-    return example(row, prompt, judged(replies, scores=scores), ("text", "score"))
+    prompt, replies = split_shared_transcripts([require_text(text) for text in texts])
+    return build_example(row, prompt, attach_scores_and_ranks(replies, scores=scores), ("text", "score"))
 
 
-def oasst(row: Row) -> Example:
+def parse_oasst(row: Row) -> Example:
     """Parse an Open Assistant tree: its first message and the ranked replies to it, without deleted ones."""
     opening = row["prompt"]
-    (text,) = need(opening, "text")
+    (text,) = require_fields(opening, "text")
     replies = [reply for reply in opening["replies"] if isinstance(reply, Mapping) and not reply.get("deleted")]
-    texts = [Response(text_of(*need(reply, "text"))) for reply in replies]
-    responses = judged(texts, ranks=[reply.get("rank") for reply in replies], best=0)
-    return example(row, (Message("user", text_of(text)),), responses, ("prompt", "tree_state"))
+    texts = [Response(require_text(*require_fields(reply, "text"))) for reply in replies]
+    responses = attach_scores_and_ranks(texts, ranks=[reply.get("rank") for reply in replies], best=0)
+    return build_example(row, (Message("user", require_text(text)),), responses, ("prompt", "tree_state"))
 
 
 def find_unread_oasst_labels(row: Row) -> set[str]:
@@ -216,49 +245,65 @@ class PairColumns(NamedTuple):
         return self.prompt, self.first, self.second, *self.verdicts
 
 
-def _choice(first: int, second: int) -> Callable[[float], float]:
+def _outcome_from_choice(first: int, second: int) -> Callable[[float], float]:
     """Return a converter for verdicts that give the number of the better response; any other number is a tie."""
     return lambda verdict: {first: 1.0, second: 0.0}.get(int(verdict), 0.5)
 
 
-def _strength(verdict: float) -> float:
+def _outcome_from_strength(verdict: float) -> float:
     """Convert a signed strength: -3 means that the first is much better, 3 that the second is, and 0 is a tie."""
     if verdict == 0:
         return 0.5
     return float(verdict < 0)
 
 
-def _probability(verdict: float) -> float:
+def _outcome_from_probability(verdict: float) -> float:
     """Convert AlpacaEval's preference: 1 plus the probability that the second is better; 0 is a tie too."""
     if verdict == 0:
         return 0.5
     return 2 - verdict
 
 
-PUBLISHED = (
-    PairColumns("instruction", "output_1", "output_2", ("preference",), _probability),  # AlpacaEval
-    PairColumns("input", "output_1", "output_2", ("label",), _choice(1, 2)),  # LLMBar
-    PairColumns("prompt", "response 1", "response 2", ("label",), _choice(0, 1)),  # Auto-J
+PUBLISHED_LAYOUTS = (
+    PairColumns("instruction", "output_1", "output_2", ("preference",), _outcome_from_probability),  # AlpacaEval
+    PairColumns("input", "output_1", "output_2", ("label",), _outcome_from_choice(1, 2)),  # LLMBar
+    PairColumns("prompt", "response 1", "response 2", ("label",), _outcome_from_choice(0, 1)),  # Auto-J
     # PandaLM
-    PairColumns("instruction", "response1", "response2", ("annotator1", "annotator2", "annotator3"), _choice(1, 2)),
-    PairColumns("context", "response1", "response2", ("overall_preference",), _strength),  # HelpSteer3
-    PairColumns("prompt", "response_1", "response_2", ("preference_strength",), _strength),  # HelpSteer2
-    PairColumns("prompt", "response_0", "response_1", ("better_response_id",), _choice(0, 1)),  # PKU-SafeRLHF
-    PairColumns("history", "human_ref_A", "human_ref_B", ("labels",), _choice(1, 0)),  # Stanford Human Preferences
+    PairColumns(
+        "instruction", "response1", "response2", ("annotator1", "annotator2", "annotator3"), _outcome_from_choice(1, 2)
+    ),
+    PairColumns("context", "response1", "response2", ("overall_preference",), _outcome_from_strength),  # HelpSteer3
+    PairColumns("prompt", "response_1", "response_2", ("preference_strength",), _outcome_from_strength),  # HelpSteer2
+    PairColumns(
+        "prompt", "response_0", "response_1", ("better_response_id",), _outcome_from_choice(0, 1)
+    ),  # PKU-SafeRLHF
+    PairColumns(
+        "history", "human_ref_A", "human_ref_B", ("labels",), _outcome_from_choice(1, 0)
+    ),  # Stanford Human Preferences
 )
 """Datasets whose numeric verdicts have a dataset-specific meaning."""
-LAYOUTS = tuple(layout.columns for layout in PUBLISHED)
-_OF_TABLES = ("winner", "winner_column", "loser", "strength", "margin", "votes_tie", "order", "first_shown", "swapped")
+LAYOUTS = tuple(layout.columns for layout in PUBLISHED_LAYOUTS)
+_VERDICT_FIELDS = (
+    "winner",
+    "winner_column",
+    "loser",
+    "strength",
+    "margin",
+    "votes_tie",
+    "order",
+    "first_shown",
+    "swapped",
+)
 """Table fields with verdicts on all responses, and with the order in which these were shown."""
 
 
 @lru_cache
-def published_columns(columns: frozenset[str]) -> PairColumns | None:
+def find_published_layout(columns: frozenset[str]) -> PairColumns | None:
     """Return the layout of the published dataset that has these columns."""
-    return next((layout for layout in PUBLISHED if columns.issuperset(layout.columns)), None)
+    return next((layout for layout in PUBLISHED_LAYOUTS if columns.issuperset(layout.columns)), None)
 
 
-def _models(row: Row) -> tuple[Any, Any]:
+def _read_model_names(row: Row) -> tuple[Any, Any]:
     """Return both models: AlpacaEval's `generator_1`, Arena's `model_a`, or PandaLM's `cmp_key` ("one_other")."""
     first, _, second = str(row.get("cmp_key") or "").partition("_")
     first_model = row.get("generator_1") or row.get("model_a") or first or None
@@ -266,33 +311,33 @@ def _models(row: Row) -> tuple[Any, Any]:
     return first_model, second_model
 
 
-def compared(row: Row) -> Example:
+def parse_comparison(row: Row) -> Example:
     """Parse side-by-side responses with their verdicts. Ties are kept; without a verdict there is no comparison."""
-    layout = published_columns(frozenset(row))
+    layout = find_published_layout(frozenset(row))
     if layout is None or "winner" in row:  # named by the user
-        return _table_row(row)
-    prompt, used = prompt_in(row, layout.prompt)
-    sides = zip((layout.first, layout.second), _models(row), strict=True)
-    responses = [by_model(response_of(row[name], field=name), model) for name, model in sides]
+        return _parse_table_row(row)
+    prompt, used = find_row_prompt(row, layout.prompt)
+    sides = zip((layout.first, layout.second), _read_model_names(row), strict=True)
+    responses = [with_model_name(parse_response(row[name], field=name), model) for name, model in sides]
     comparisons = []
     for name in layout.verdicts:
         try:
-            verdict = score(row[name])
+            verdict = parse_score(row[name])
         except RowError:  # people write such tables too, with words
-            return _table_row(row)
+            return _parse_table_row(row)
         if verdict is None:
             raise RowError("not_judged", f"{name} is {row[name]!r}")
         strength = None
-        if layout.outcome is _strength and verdict:
+        if layout.outcome is _outcome_from_strength and verdict:
             strength = abs(verdict)
         annotator = name if len(layout.verdicts) > 1 else None
         comparisons.append(Comparison(0, 1, layout.outcome(verdict), strength=strength, annotator=annotator))
-    return example(row, prompt, responses, (*layout.columns, *used), comparisons=tuple(comparisons))
+    return build_example(row, prompt, responses, (*layout.columns, *used), comparisons=tuple(comparisons))
 
 
 def without_response_metadata(row: Row) -> Row:
     """Remove columns such as `response_0_source` from a table's row: they describe a response but are not one."""
-    if published_columns(frozenset(row)) is not None and "winner" not in row:
+    if find_published_layout(frozenset(row)) is not None and "winner" not in row:
         return row
     return {name: value for name, value in row.items() if not _is_response_metadata(name)}
 
@@ -302,12 +347,12 @@ def _is_response_metadata(column: str) -> bool:
     return side != column and side not in SIDE_WORDS and not side.isdigit()
 
 
-def _table_row(row: Row) -> Example:
+def _parse_table_row(row: Row) -> Example:
     """Parse a table row: `response_a`, `response_b` with their models, scores, ranks and votes, and a verdict."""
     sides = tuple(name.removeprefix("response_") for name in row if name.startswith("response_"))
     if len(sides) < 2:
         raise RowError("missing_field", "two responses")
-    prompt, used = prompt_in(row)
+    prompt, used = find_row_prompt(row)
     cells: dict[str, list[Any]] = {}
     for kind in ("response", "model", "score", "rank", "votes", "label"):
         cells[kind] = [row.get(f"{kind}_{side}") for side in sides]
@@ -316,18 +361,18 @@ def _table_row(row: Row) -> Example:
     models = tuple(cells["model"])
 
     verdict, strength = _read_verdict(row, sides, models)
-    places = ranks(verdict, sides) if isinstance(verdict, str) else None
+    places = parse_ranking(verdict, sides) if isinstance(verdict, str) else None
     if places:
         responses = [replace(response, rank=place) for response, place in zip(responses, places, strict=True)]
         verdict = None
-    votes = [_vote(value) for value in cells["votes"]]
-    ties = _vote(row.get("votes_tie"))
+    votes = [_count_votes(value) for value in cells["votes"]]
+    ties = _count_votes(row.get("votes_tie"))
 
     comparisons = []
     if not is_skip(verdict):
-        comparisons = _won(best(verdict, sides, texts, models), len(sides), strength)
+        comparisons = _verdict_to_comparisons(parse_winner(verdict, sides, texts, models), len(sides), strength)
     if not is_missing(row.get("loser")):
-        losses = _won(worst(row["loser"], sides, texts, models), len(sides), is_worst=True)
+        losses = _verdict_to_comparisons(parse_loser(row["loser"], sides, texts, models), len(sides), is_worst=True)
         comparisons += [comparison for comparison in losses if comparison not in comparisons]
     if not comparisons and len(votes) == 2:
         comparisons = _votes_to_comparisons(cells["votes"], votes, ties)
@@ -337,29 +382,31 @@ def _table_row(row: Row) -> Example:
         if field.startswith("winner.") and not is_skip(vote)
     }
     for annotator, vote in annotator_verdicts.items():
-        for comparison in _won(best(vote, sides, texts, models), len(sides)):
+        for comparison in _verdict_to_comparisons(parse_winner(vote, sides, texts, models), len(sides)):
             comparisons.append(replace(comparison, annotator=annotator))
     if any(map(is_both_bad, (row.get("winner"), *annotator_verdicts.values()))):
-        responses = _bad(responses)
+        responses = _label_as_bad(responses)
 
     side_columns = (f"{kind}_{side}" for kind in (*cells, *ATTRIBUTES) for side in sides)
     annotator_columns = (f"winner.{annotator}" for annotator in annotator_verdicts)
-    used = (*used, *_OF_TABLES, *side_columns, *annotator_columns)
-    return example(row, prompt, responses, used, comparisons=tuple(comparisons))
+    used = (*used, *_VERDICT_FIELDS, *side_columns, *annotator_columns)
+    return build_example(row, prompt, responses, used, comparisons=tuple(comparisons))
 
 
 def _parse_side_responses(row: Row, sides: Sequence[str], cells: Mapping[str, list[Any]]) -> list[Response]:
     """Return the response of each side with its model, score, rank and label. `cells` has one value per side."""
-    replies = [response_of(text, field=f"response_{side}") for side, text in zip(sides, cells["response"], strict=True)]
-    replies = list(map(by_model, replies, cells["model"]))
-    responses = judged(replies, scores=cells["score"], ranks=cells["rank"])
+    replies = [
+        parse_response(text, field=f"response_{side}") for side, text in zip(sides, cells["response"], strict=True)
+    ]
+    replies = list(map(with_model_name, replies, cells["model"]))
+    responses = attach_scores_and_ranks(replies, scores=cells["score"], ranks=cells["rank"])
     if all(response.score is None for response in responses):
         responses = [
             replace(response, score=_read_ratings(row, ATTRIBUTES, f"_{side}") or None)
             for response, side in zip(responses, sides, strict=True)
         ]
     return [
-        replace(response, label=truth(value) if is_truth(value) else None)
+        replace(response, label=parse_boolean(value) if is_boolean(value) else None)
         for response, value in zip(responses, cells["label"], strict=True)
     ]
 
@@ -368,7 +415,7 @@ def _read_ratings(row: Row, attributes: Sequence[str], suffix: str = "") -> dict
     """Return the ratings that the row has in the columns `{attribute}{suffix}`."""
     ratings = {}
     for attribute in attributes:
-        value = score(row.get(attribute + suffix))
+        value = parse_score(row.get(attribute + suffix))
         if value is not None:
             ratings[attribute] = value
     return ratings
@@ -377,13 +424,13 @@ def _read_ratings(row: Row, attributes: Sequence[str], suffix: str = "") -> dict
 def _read_verdict(row: Row, sides: tuple[str, ...], models: tuple[Any, ...]) -> tuple[Any, float | None]:
     """Return the row's verdict and its strength. A number on a scale that the column name explains becomes a side."""
     verdict = row.get("winner")
-    strength = score(row.get("strength", row.get("margin")))
-    if on_screen(verdict, sides, row):
+    strength = parse_score(row.get("strength", row.get("margin")))
+    if names_swapped_position(verdict, sides, row):
         raise RowError("unclear_verdict", f"{verdict!r}, and the second was shown first")
-    scale = legend(str(row.get("winner_column", "")), sides, models)
+    scale = parse_scale_legend(str(row.get("winner_column", "")), sides, models)
     if not scale:
         return verdict, strength
-    lead = towards_first(verdict, scale)
+    lead = preference_for_first(verdict, scale)
     if lead is None:
         return verdict, strength
     strength = strength or abs(lead) or None
@@ -396,7 +443,7 @@ def _read_verdict(row: Row, sides: tuple[str, ...], models: tuple[Any, ...]) -> 
 
 def _votes_to_comparisons(cells: Sequence[Any], votes: Sequence[float], ties: float) -> list[Comparison]:
     """Return the comparison of two responses from their vote counts; none if nobody voted."""
-    if None in cells and any(map(is_truth, cells)):  # a single column `Is A better?` also answers for B
+    if None in cells and any(map(is_boolean, cells)):  # a single column `Is A better?` also answers for B
         remainder = 1 - sum(votes)
         votes = [remainder if cell is None else vote for cell, vote in zip(cells, votes, strict=True)]
     if not any((*votes, ties)):
@@ -404,21 +451,23 @@ def _votes_to_comparisons(cells: Sequence[Any], votes: Sequence[float], ties: fl
     return [Comparison(0, 1, (votes[0] + ties / 2) / (sum(votes) + ties))]
 
 
-def _bad(responses: Sequence[Response]) -> list[Response]:
+def _label_as_bad(responses: Sequence[Response]) -> list[Response]:
     """Label the unlabelled responses false, so that a "both bad" tie is not trained on."""
     return [replace(response, label=False) if response.label is None else response for response in responses]
 
 
-def _vote(value: Any) -> float:
+def _count_votes(value: Any) -> float:
     """Return the number of votes in a cell; 1 for a mark such as `x` or `yes` in a column `A is better`."""
     if str(value).strip().lower() == "x":
         return 1.0
-    if is_missing(value) or is_truth(value):
-        return float(bool(truth(value)))
-    return score(value) or 0.0
+    if is_missing(value) or is_boolean(value):
+        return float(bool(parse_boolean(value)))
+    return parse_score(value) or 0.0
 
 
-def _won(named: int | None, count: int, strength: float | None = None, *, is_worst: bool = False) -> list[Comparison]:
+def _verdict_to_comparisons(
+    named: int | None, count: int, strength: float | None = None, *, is_worst: bool = False
+) -> list[Comparison]:
     """Compare the `named` best (or worst) of `count` responses with each other one. None makes all pairs ties."""
     if named is None:
         return [Comparison(i, j, 0.5) for i, j in combinations(range(count), 2)]
@@ -430,34 +479,34 @@ def _won(named: int | None, count: int, strength: float | None = None, *, is_wor
     return [Comparison(named, other, strength=strength) for other in others]
 
 
-def paddlenlp_preference(row: Row) -> Example:
+def parse_paddlenlp_preference(row: Row) -> Example:
     """Parse PaddleNLP: `src` and `tgt` alternate, and the best `response` has the highest `sort`. KTO has only one."""
-    src, tgt, response, sort = need(row, "src", "tgt", "response", "sort")
-    prompt = exchanges(src, tgt, asks=True)
+    src, tgt, response, sort = require_fields(row, "src", "tgt", "response", "sort")
+    prompt = parse_paddlenlp_turns(src, tgt, asks=True)
     used = ("src", "tgt", "response", "sort")
-    responses = [response_of(text) for text in need_list(response, "response")]
+    responses = [parse_response(text) for text in require_list(response, "response")]
     if not responses:
         raise RowError("wrong_response_count", "there is no response")
-    scores = [value for value in map(score, need_list(sort, "sort")) if value is not None]
+    scores = [value for value in map(parse_score, require_list(sort, "sort")) if value is not None]
     if len(scores) != len(responses):
         raise RowError("scores_mismatch", "sort must give each response a number")
     if len(responses) == 1:
-        return example(row, prompt, [replace(responses[0], label=scores[0] > 0)], used)
+        return build_example(row, prompt, [replace(responses[0], label=scores[0] > 0)], used)
     if len(set(scores)) == 1:
         raise RowError("no_winner", f"sort is {sort}")
     if len(responses) > 2:
-        return example(row, prompt, judged(responses, scores=scores), used)
+        return build_example(row, prompt, attach_scores_and_ranks(responses, scores=scores), used)
     better = scores.index(max(scores))
-    return ranking(row, prompt, [responses[better]], [responses[1 - better]], used)
+    return build_preference_example(row, prompt, [responses[better]], [responses[1 - better]], used)
 
 
 _NUMBERED = re.compile(rf"(?:{'|'.join(column_names('wrong_answer'))})(?:_(?:response|answer))?_?(\d+)")
 
 
 @lru_cache
-def _numbered(names: tuple[str, ...]) -> tuple[str, tuple[str, ...]] | None:
+def _find_numbered_columns(names: tuple[str, ...]) -> tuple[str, tuple[str, ...]] | None:
     """Return the column with the best response, and those with the others in the order of their numbers."""
-    plain = {plain_name(name): name for name in reversed(names)}
+    plain = {normalise_name(name): name for name in reversed(names)}
     others = []
     for word, name in plain.items():
         match = _NUMBERED.fullmatch(word)
@@ -469,35 +518,37 @@ def _numbered(names: tuple[str, ...]) -> tuple[str, tuple[str, ...]] | None:
     return chosen, tuple(name for _, name in sorted(others))
 
 
-def has_numbered(row: Row) -> bool:
+def has_numbered_rejections(row: Row) -> bool:
     """Return whether the rejected responses are in columns with numbers: `rejected_1`, `Wrong answer 2`."""
-    columns = _numbered(tuple(row))
+    columns = _find_numbered_columns(tuple(row))
     return columns is not None and not any(isinstance(row[name], int | float) for name in columns[1])
 
 
-def numbered(row: Row) -> Example:
+def parse_numbered_preference(row: Row) -> Example:
     """Parse one chosen response and rejected ones in numbered columns. Empty cells are skipped."""
-    columns = _numbered(tuple(row))
+    columns = _find_numbered_columns(tuple(row))
     if columns is None:
         raise RowError("missing_field", "a chosen response and rejected_1")
     chosen, others = columns
-    prompt, used = prompt_in(row)
-    rejected = [response_of(row[name], row[used[0]]) for name in others if row[name] not in (None, "")]
+    prompt, used = find_row_prompt(row)
+    rejected = [parse_response(row[name], row[used[0]]) for name in others if row[name] not in (None, "")]
     if not prompt:
         raise RowError("empty_prompt")
     if not rejected:
         raise RowError("empty_response")
-    return ranking(row, prompt, [response_of(row[chosen], row[used[0]])], rejected, (chosen, *others, *used))
+    return build_preference_example(
+        row, prompt, [parse_response(row[chosen], row[used[0]])], rejected, (chosen, *others, *used)
+    )
 
 
-def rated(row: Row) -> Example:
+def parse_helpsteer_ratings(row: Row) -> Example:
     """Parse HelpSteer: one response with a rating for each attribute."""
-    prompt, text = need(row, "prompt", "response")
+    prompt, text = require_fields(row, "prompt", "response")
     ratings = row.get("score")  # by attribute, if there are several
     if not isinstance(ratings, Mapping):
         ratings = _read_ratings(row, _RATINGS)
-    response = replace(response_of(text), score=ratings or None)
-    return example(row, prompt_of(prompt), [response], ("prompt", "response", "score", *_RATINGS))
+    response = replace(parse_response(text), score=ratings or None)
+    return build_example(row, parse_prompt_value(prompt), [response], ("prompt", "response", "score", *_RATINGS))
 
 
 # --- datasets with a custom structure ---------------------------------------------------------------------------------
@@ -508,36 +559,37 @@ ARENA = (_ARENA, _ARENA_CSV)
 """The columns of Chatbot Arena's votes, on the Hub and in Kaggle's table."""
 
 
-def arena(row: Row) -> Example:
+def parse_arena(row: Row) -> Example:
     """Parse Chatbot Arena and MT-bench: two conversations, equal up to the last response, and which model won.
 
     MT-bench's rows have the whole conversations; `turn` is the answer after which they were annotated.
     """
     if "conversation_a" in row:
-        first, second, winner = need(row, *_ARENA)
-        conversations = [_until(messages(turns), row.get("turn")) for turns in (first, second)]
+        first, second, winner = require_fields(row, *_ARENA)
+        conversations = [_truncate_after_answer(parse_messages(turns), row.get("turn")) for turns in (first, second)]
         texts = tuple(turns[-1].content for turns in conversations)
         if is_missing(winner):
             raise RowError("not_judged", f"winner is {winner!r}")
-        number = best(winner, ("a", "b"), texts, (row.get("model_a"), row.get("model_b")))
+        number = parse_winner(winner, ("a", "b"), texts, (row.get("model_a"), row.get("model_b")))
         outcome = 0.5 if number is None else float(number == 0)
     else:
-        users, *replies = (_texts(row[name]) for name in _ARENA_CSV[:3])
-        conversations = [in_turn(chain.from_iterable(zip(users, answers))) for answers in replies]
-        first_wins = score(row["winner_model_a"]) or 0
-        second_wins = score(row["winner_model_b"]) or 0
+        users, *replies = (_parse_turn_texts(row[name]) for name in _ARENA_CSV[:3])
+        conversations = [alternate_roles(chain.from_iterable(zip(users, answers))) for answers in replies]
+        first_wins = parse_score(row["winner_model_a"]) or 0
+        second_wins = parse_score(row["winner_model_b"]) or 0
         outcome = (1 + first_wins - second_wins) / 2
-    prompt, responses = last_turns(conversations)
+    prompt, responses = split_shared_conversations(conversations)
     responses = [
-        by_model(response, row.get(name)) for response, name in zip(responses, ("model_a", "model_b"), strict=True)
+        with_model_name(response, row.get(name))
+        for response, name in zip(responses, ("model_a", "model_b"), strict=True)
     ]
     if is_both_bad(row.get("winner")):
-        responses = _bad(responses)
+        responses = _label_as_bad(responses)
     used = (*_ARENA, *_ARENA_CSV, "winner_tie", "model_a", "model_b")
-    return example(row, prompt, responses, used, comparisons=(Comparison(0, 1, outcome),))
+    return build_example(row, prompt, responses, used, comparisons=(Comparison(0, 1, outcome),))
 
 
-def _until(turns: tuple[Message, ...], answer: Any) -> tuple[Message, ...]:
+def _truncate_after_answer(turns: tuple[Message, ...], answer: Any) -> tuple[Message, ...]:
     """Cut a conversation after the answer with this 1-based number. Return all of it if there is no such answer."""
     ends = [end for end, turn in enumerate(turns, 1) if turn.role == "assistant"]
     if isinstance(answer, int) and 0 < answer <= len(ends):
@@ -545,75 +597,83 @@ def _until(turns: tuple[Message, ...], answer: Any) -> tuple[Message, ...]:
     return turns
 
 
-def _texts(value: Any) -> list[str]:
+def _parse_turn_texts(value: Any) -> list[str]:
     """Parse the turns of one side: a list of texts, written as JSON in Kaggle's table."""
     if isinstance(value, str):
-        value = structure(value)
-    return [text_of(text) for text in need_list(value, "a column of turns")]
+        value = parse_structured_text(value)
+    return [require_text(text) for text in require_list(value, "a column of turns")]
 
 
-def webgpt(row: Row) -> Example:
+def parse_webgpt(row: Row) -> Example:
     """Parse WebGPT: a question, two answers and their scores, whose sum is 0."""
-    (question,) = need(row, "question")
+    (question,) = require_fields(row, "question")
     if isinstance(question, Mapping):
         question = question.get("full_text")
-    responses = [Response(text_of(row[f"answer_{n}"]), score=score(row[f"score_{n}"])) for n in (0, 1)]
+    responses = [Response(require_text(row[f"answer_{n}"]), score=parse_score(row[f"score_{n}"])) for n in (0, 1)]
     used = ("question", *(f"{name}_{n}" for name in ("answer", "score", "tokens") for n in (0, 1)))
-    return example(row, prompt_of(question), responses, used)
+    return build_example(row, parse_prompt_value(question), responses, used)
 
 
-def summaries(row: Row) -> Example:
+def parse_summary_comparison(row: Row) -> Example:
     """Parse OpenAI's summarize_from_feedback (TL;DR): two summaries of a post or article, and which is better."""
-    info, texts, choice = need(row, "info", "summaries", "choice")
-    if not isinstance(info, Mapping) or len(need_list(texts, "summaries")) != 2 or choice not in (0, 1):
+    info, texts, choice = require_fields(row, "info", "summaries", "choice")
+    if not isinstance(info, Mapping) or len(require_list(texts, "summaries")) != 2 or choice not in (0, 1):
         raise RowError("wrong_type", "it has no post, no two summaries, or no choice between them")
     if info.get("post"):
         prompt = f"SUBREDDIT: r/{info.get('subreddit')}\n\nTITLE: {info.get('title')}\n\nPOST: {info['post']}\n\nTL;DR:"
     else:
-        prompt = f"Article:\n{text_of(info.get('article'))}\n\nTL;DR:"
-    responses = [by_model(Response(text_of(*need(summary, "text"))), summary.get("policy")) for summary in texts]
-    return example(
+        prompt = f"Article:\n{require_text(info.get('article'))}\n\nTL;DR:"
+    responses = [
+        with_model_name(Response(require_text(*require_fields(summary, "text"))), summary.get("policy"))
+        for summary in texts
+    ]
+    return build_example(
         row, prompt, responses, ("info", "summaries", "choice"), comparisons=(Comparison(0, 1, 1.0 - choice),)
     )
 
 
-_HASHES = {"_input_hash", "_task_hash", "_view_id", "_session_id"}
-_OF_PRODIGY = ("prompt", "question", "instruction", "input", "text")
-_RESPONSES = ("response", "completion", "output", "reply")
+_PRODIGY_MARKERS = {"_input_hash", "_task_hash", "_view_id", "_session_id"}
+_PRODIGY_PROMPTS = ("prompt", "question", "instruction", "input", "text")
+_PRODIGY_RESPONSES = ("response", "completion", "output", "reply")
 
 
 def is_prodigy(row: Row) -> bool:
     """Return whether this is an answered Prodigy task with a prompt and its responses."""
-    has_prompt = any(name in row for name in _OF_PRODIGY)
-    has_responses = isinstance(row.get("options"), list) or any(name in row for name in _RESPONSES)
+    has_prompt = any(name in row for name in _PRODIGY_PROMPTS)
+    has_responses = isinstance(row.get("options"), list) or any(name in row for name in _PRODIGY_RESPONSES)
     is_answered = row.get("answer") in ("accept", "reject", "ignore")
-    return is_answered and not _HASHES.isdisjoint(row) and has_prompt and has_responses
+    return is_answered and not _PRODIGY_MARKERS.isdisjoint(row) and has_prompt and has_responses
 
 
-def prodigy(row: Row) -> Example:
+def parse_prodigy(row: Row) -> Example:
     """Parse a Prodigy task: one accepted or rejected response, or several `options` of which some were chosen."""
-    (answer,) = need(row, "answer")
-    prompt_column = _first(row, _OF_PRODIGY)
+    (answer,) = require_fields(row, "answer")
+    prompt_column = _require_first_column(row, _PRODIGY_PROMPTS)
     used = ["answer", "accept", "options", *(name for name in row if name.startswith("_")), prompt_column]
     annotator = next((str(row[name]) for name in ("_annotator_id", "_session_id") if row.get(name)), None)
     if answer == "ignore" or (row.get("options") and (answer == "reject" or not row.get("accept"))):
         raise RowError("not_judged", f"the answer is {answer}")
     if not row.get("options"):
-        name = _first(row, _RESPONSES)
-        response = Response(response_of(row[name]).text, label=answer == "accept")
-        return example(row, prompt_of(row[prompt_column]), [response], (*used, name), annotator=annotator)
+        name = _require_first_column(row, _PRODIGY_RESPONSES)
+        response = Response(parse_response(row[name]).text, label=answer == "accept")
+        return build_example(
+            row, parse_prompt_value(row[prompt_column]), [response], (*used, name), annotator=annotator
+        )
     options = [
-        option if isinstance(option, Mapping) else {"text": option} for option in need_list(row["options"], "options")
+        option if isinstance(option, Mapping) else {"text": option}
+        for option in require_list(row["options"], "options")
     ]
     chosen = {str(name) for name in row["accept"]}
     wins = [str(option.get("id", number)) in chosen for number, option in enumerate(options)]
     pairs = [Comparison(i, j, float(wins[i])) for i, j in combinations(range(len(wins)), 2) if wins[i] != wins[j]]
-    responses = [by_model(Response(text_of(option.get("text"))), option.get("model")) for option in options]
-    return example(row, prompt_of(row[prompt_column]), responses, used, comparisons=tuple(pairs), annotator=annotator)
+    responses = [with_model_name(Response(require_text(option.get("text"))), option.get("model")) for option in options]
+    return build_example(
+        row, parse_prompt_value(row[prompt_column]), responses, used, comparisons=tuple(pairs), annotator=annotator
+    )
 
 
-def _first(row: Row, names: Sequence[str]) -> str:
+def _require_first_column(row: Row, names: Sequence[str]) -> str:
     """Return the first of these columns that the row has. Raises RowError if it has none."""
     name = next((name for name in names if name in row), names[0])
-    need(row, name)
+    require_fields(row, name)
     return name

@@ -15,7 +15,7 @@ _NO_NUMBER = re.compile(r"[/EGyhs@]")
 """Fractions, powers of ten, `General` and dates."""
 
 
-def shown_numbers(path: Path, sheet: str) -> dict[tuple[int, int], str]:
+def read_formatted_numbers(path: Path, sheet: str) -> dict[tuple[int, int], str]:
     """Return the displayed text of formatted numbers by (1-based line, 0-based column). Empty unless .xlsx or .xlsm."""
     import openpyxl  # type: ignore[import-untyped]
 
@@ -25,11 +25,11 @@ def shown_numbers(path: Path, sheet: str) -> dict[tuple[int, int], str]:
     numbers = []
     for row in book[sheet].iter_rows():
         numbers += [cell for cell in row if cell.data_type == "n" and isinstance(cell.value, int | float)]
-    texts = {(cell.row, cell.column - 1): as_shown(cell.value, cell.number_format) for cell in numbers}
+    texts = {(cell.row, cell.column - 1): format_excel_number(cell.value, cell.number_format) for cell in numbers}
     return {place: text for place, text in texts.items() if text is not None}
 
 
-def as_shown(value: float, code: str) -> str | None:
+def format_excel_number(value: float, code: str) -> str | None:
     """Format a number with an Excel format code; return None for unsupported codes."""
     part, *others = code.split(";")
     sign = ""

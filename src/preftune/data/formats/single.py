@@ -5,32 +5,46 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from preftune.data.formats.fields import ALPACA_PROMPT, Row, alpaca_prompt, example, need, prompt_in, single
-from preftune.data.formats.transcripts import conversation_in
+from preftune.data.formats.fields import (
+    ALPACA_PROMPT,
+    Row,
+    build_example,
+    build_single_example,
+    find_row_prompt,
+    parse_alpaca_prompt,
+    require_fields,
+)
+from preftune.data.formats.transcripts import parse_text_conversation
 from preftune.data.formats.turns import (
+    apply_loss_mask,
     as_turns,
-    conversation,
-    exchanges,
-    messages,
-    prompt_of,
-    response_of,
-    text_of,
-    turn_fields,
-    with_marks,
+    collect_turn_metadata,
+    parse_messages,
+    parse_paddlenlp_turns,
+    parse_prompt_value,
+    parse_response,
+    require_text,
+    split_prompt_and_response,
 )
 from preftune.data.reasons import RowError
 from preftune.data.records import Example, Message, Response
-from preftune.data.tables.values import is_missing, is_truth, label
+from preftune.data.tables.values import is_boolean, is_missing, parse_label
 
 
-def trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:
+def parse_trl_completion(row: Row, labels: Sequence[str] = ()) -> Example:
     """Parse TRL's prompt-completion format, for KTO with `labels`. A multi-turn completion ends with the response."""
-    prompt, completion = need(row, "prompt", "completion")
+    prompt, completion = require_fields(row, "prompt", "completion")
     used = ("prompt", "completion")
     if isinstance(completion, list) and len(completion) > 1:
-        return _conversation(row, (*as_turns(prompt_of(prompt)), *messages(completion)), used)
-    return single(
-        row, prompt_of(prompt), response_of(_number_as_text(completion), prompt, field="completion"), used, labels
+        return _build_conversation_example(
+            row, (*as_turns(parse_prompt_value(prompt)), *parse_messages(completion)), used
+        )
+    return build_single_example(
+        row,
+        parse_prompt_value(prompt),
+        parse_response(_number_as_text(completion), prompt, field="completion"),
+        used,
+        labels,
     )
 
 
@@ -41,120 +55,124 @@ def _number_as_text(value: Any) -> Any:
     return value
 
 
-def chat(row: Row) -> Example:
+def parse_chat(row: Row) -> Example:
     """Parse `messages`, ShareGPT's `conversations` or Gemini's `contents`. The last assistant turn is the response."""
-    field = _chat_field(row)
+    field = _require_chat_column(row)
     for name in ("train_on_input", "train_on_inputs", "train_on_prompt"):
-        if is_truth(row.get(name)) and label(row[name]):
+        if is_boolean(row.get(name)) and parse_label(row[name]):
             raise RowError("loss_mark", f"{name} asks to learn the prompt")
-    marked = with_marks(_in_turn(row[field]), row.get("loss_mask"))
-    return _conversation(row, messages(marked), (field, "loss_mask"), turn_fields(marked))
+    marked = apply_loss_mask(_texts_to_messages(row[field]), row.get("loss_mask"))
+    return _build_conversation_example(row, parse_messages(marked), (field, "loss_mask"), collect_turn_metadata(marked))
 
 
-def _in_turn(turns: Any) -> Any:
+def _texts_to_messages(turns: Any) -> Any:
     """Convert alternating user and assistant texts, as in UltraChat, to messages. Other values are unchanged."""
     if not isinstance(turns, list) or len(turns) < 2 or not all(isinstance(text, str) for text in turns):
         return turns
     return [{"role": "assistant" if number % 2 else "user", "content": text} for number, text in enumerate(turns)]
 
 
-def _chat_field(row: Row) -> str:
+def _require_chat_column(row: Row) -> str:
     name = next((name for name in ("messages", "conversations", "contents") if name in row), "messages")
-    need(row, name)
+    require_fields(row, name)
     return name
 
 
-def gemini(row: Row) -> Example:
+def parse_gemini(row: Row) -> Example:
     """Parse Gemini's `contents`, whose turns have `parts`, and `systemInstruction`."""
     renames = dict.fromkeys(("systemInstruction", "system_instruction"), "system")
-    return chat({renames.get(name, name): value for name, value in row.items()})
+    return parse_chat({renames.get(name, name): value for name, value in row.items()})
 
 
-def _conversation(
+def _build_conversation_example(
     row: Row, turns: tuple[Message, ...], used: Sequence[str], meta: Mapping[str, Any] | None = None
 ) -> Example:
     """Build a record from a whole conversation."""
-    return single(row, *conversation(turns), used, ("label", "kto_tag"), meta=meta or {})
+    return build_single_example(row, *split_prompt_and_response(turns), used, ("label", "kto_tag"), meta=meta or {})
 
 
-def is_answered(row: Row) -> bool:
+def has_separate_response(row: Row) -> bool:
     """Return whether `messages` end with the user and the response is in another column."""
-    return ends_with_user(row) and any(isinstance(row.get(name), str) for name in _BESIDE)
+    return ends_with_user(row) and any(isinstance(row.get(name), str) for name in _RESPONSE_COLUMNS)
 
 
-def answered(row: Row) -> Example:
+def parse_messages_with_response(row: Row) -> Example:
     """Parse `messages` that end with the user, and a response in a separate column (distilabel and others)."""
-    (turns,) = need(row, "messages")
-    name = next((name for name in _BESIDE if isinstance(row.get(name), str)), _BESIDE[0])
-    return single(row, messages(turns), response_of(*need(row, name)), ("messages", name), ("label",))
+    (turns,) = require_fields(row, "messages")
+    name = next((name for name in _RESPONSE_COLUMNS if isinstance(row.get(name), str)), _RESPONSE_COLUMNS[0])
+    return build_single_example(
+        row, parse_messages(turns), parse_response(*require_fields(row, name)), ("messages", name), ("label",)
+    )
 
 
-_BESIDE = ("generation", "response", "completion", "output", "answer")
+_RESPONSE_COLUMNS = ("generation", "response", "completion", "output", "answer")
 
 
-def whole_text(row: Row) -> Example:
+def parse_conversation_text(row: Row) -> Example:
     """Parse a whole conversation in `text` (Alpaca, Guanaco and others). The last assistant turn is the response."""
-    turns = conversation_in(text_of(row["text"], field="text"))
+    turns = parse_text_conversation(require_text(row["text"], field="text"))
     if not turns:
         raise RowError("no_response", "no assistant turn after a user turn")
-    return _conversation(row, turns, ("text",))
+    return _build_conversation_example(row, turns, ("text",))
 
 
-def plain_text(row: Row) -> Example:
+def parse_plain_text(row: Row) -> Example:
     """Parse `text` for continued pretraining, as the response to an empty prompt."""
-    return example(row, "", [Response(text_of(row["text"], field="text"))], ("text",))
+    return build_example(row, "", [Response(require_text(row["text"], field="text"))], ("text",))
 
 
-def alpaca(row: Row) -> Example:
+def parse_alpaca(row: Row) -> Example:
     """Parse Alpaca's `instruction`, `input` and `output`, and LLaMA-Factory's `kto_tag`."""
-    (output,) = need(row, "output")
-    response = response_of(_number_as_text(output), field="output")
-    return single(row, alpaca_prompt(row), response, (*ALPACA_PROMPT, "output"), ("label", "kto_tag"))
+    (output,) = require_fields(row, "output")
+    response = parse_response(_number_as_text(output), field="output")
+    return build_single_example(
+        row, parse_alpaca_prompt(row), response, (*ALPACA_PROMPT, "output"), ("label", "kto_tag")
+    )
 
 
-def src_tgt(row: Row) -> Example:
+def parse_paddlenlp(row: Row) -> Example:
     """Parse PaddleNLP's `src` and `tgt`: strings, or equally long lists of turns.
 
     `label` may be a loss mask for `tgt`.
     """
-    turns = exchanges(*need(row, "src", "tgt"), asks=False)
+    turns = parse_paddlenlp_turns(*require_fields(row, "src", "tgt"), asks=False)
     if not isinstance(row.get("label"), list):
-        return _conversation(row, turns, ("src", "tgt"))
+        return _build_conversation_example(row, turns, ("src", "tgt"))
     marks = [mark for learned in row["label"] for mark in (0, learned)]
-    marked = with_marks([{"role": turn.role, "content": turn.content} for turn in turns], marks)
-    return _conversation({**row, "label": None}, messages(marked), ("src", "tgt"))
+    marked = apply_loss_mask([{"role": turn.role, "content": turn.content} for turn in turns], marks)
+    return _build_conversation_example({**row, "label": None}, parse_messages(marked), ("src", "tgt"))
 
 
-def advertise_gen(row: Row) -> Example:
+def parse_advertise_gen(row: Row) -> Example:
     """Parse AdvertiseGen: `content` (attributes) is the prompt, `summary` the response."""
-    content, summary = (text_of(value) for value in need(row, "content", "summary"))
-    return single(row, (Message("user", content),), Response(summary), ("content", "summary"))
+    content, summary = (require_text(value) for value in require_fields(row, "content", "summary"))
+    return build_single_example(row, (Message("user", content),), Response(summary), ("content", "summary"))
 
 
-def question_answer(row: Row) -> Example:
+def parse_question_answer(row: Row) -> Example:
     """Parse GSM8K's `question` and `answer`. The final result marked in the answer is the reference answer."""
-    question, answer = need(row, "question", "answer")
+    question, answer = require_fields(row, "question", "answer")
     if isinstance(question, list):
-        prompt = messages(question)
+        prompt = parse_messages(question)
     else:
-        prompt = as_turns(text_of(question))
+        prompt = as_turns(require_text(question))
     if isinstance(answer, int | float):
         answer = str(answer)
-    answer = text_of(answer)
-    reference = known_answer(row) or _result(answer)
-    return single(
+    answer = require_text(answer)
+    reference = find_reference_answer(row) or _extract_final_answer(answer)
+    return build_single_example(
         row, prompt, Response(answer), ("question", "answer", "reference_answer"), reference_answer=reference or None
     )
 
 
-def is_worked(row: Row) -> bool:
+def has_worked_solution(row: Row) -> bool:
     """Return whether `solution` is the worked answer, and `answer` only its result."""
     return isinstance(row.get("solution"), str) and len(row["solution"]) > len(str(row["answer"]))
 
 
-def _result(answer: str) -> str | None:
+def _extract_final_answer(answer: str) -> str | None:
     r"""Return the result of a worked answer: its last \boxed{}, or a last line after `####`; None if it has neither."""
-    if result := boxed(answer):
+    if result := extract_boxed(answer):
         return result
     _, marker, last = answer.rpartition("####")
     last = last.strip()
@@ -163,7 +181,7 @@ def _result(answer: str) -> str | None:
     return None
 
 
-def boxed(text: str) -> str | None:
+def extract_boxed(text: str) -> str | None:
     r"""Return the content of the last \boxed{}, with balanced braces; "" if it is not closed, None if there is none."""
     start = text.rfind("\\boxed{")
     if start < 0:
@@ -176,21 +194,23 @@ def boxed(text: str) -> str | None:
     return ""
 
 
-def only_prompt(row: Row) -> Example:
+def parse_prompt(row: Row) -> Example:
     """Parse `prompt`, Alpaca's `instruction` and `input`, or `question`, with any `reference_answer` or `answer`."""
     column = next((name for name in ("prompt", "instruction") if name in row), None)
     if column is None:
-        return _prompt_only(row, as_turns(text_of(*need(row, "question"), field="question")), ("question",))
-    return _prompt_only(row, *prompt_in(row, column))
+        return _build_prompt_example(
+            row, as_turns(require_text(*require_fields(row, "question"), field="question")), ("question",)
+        )
+    return _build_prompt_example(row, *find_row_prompt(row, column))
 
 
-def chat_only(row: Row) -> Example:
+def parse_chat_prompt(row: Row) -> Example:
     """Parse `messages` or `conversations` as a prompt if they end with a user turn, else as a whole conversation."""
-    field = _chat_field(row)
-    turns = messages(row[field])
+    field = _require_chat_column(row)
+    turns = parse_messages(row[field])
     if turns and turns[-1].role != "assistant":
-        return _prompt_only(row, turns, (field,))
-    return chat(row)
+        return _build_prompt_example(row, turns, (field,))
+    return parse_chat(row)
 
 
 def ends_with_user(row: Row) -> bool:
@@ -202,15 +222,15 @@ def ends_with_user(row: Row) -> bool:
     return isinstance(last, Mapping) and last.get("role", last.get("from")) not in ("assistant", "gpt")
 
 
-def _prompt_only(row: Row, prompt: str | tuple[Message, ...], used: Sequence[str]) -> Example:
-    reference = known_answer(row)
+def _build_prompt_example(row: Row, prompt: str | tuple[Message, ...], used: Sequence[str]) -> Example:
+    reference = find_reference_answer(row)
     answer = row.get("answer")
     if reference is None and isinstance(answer, str | int | float):
-        reference = _result(str(answer)) or str(answer).strip() or None
-    return example(row, prompt, (), (*used, "reference_answer"), reference_answer=reference)
+        reference = _extract_final_answer(str(answer)) or str(answer).strip() or None
+    return build_example(row, prompt, (), (*used, "reference_answer"), reference_answer=reference)
 
 
-def known_answer(row: Row) -> str | None:
+def find_reference_answer(row: Row) -> str | None:
     """Return the ground truth for verifiable rewards, also under the column names of TRL's and verl's examples."""
     answers = [row.get(name) for name in ("reference_answer", "ground_truth", "expected_answer", "solution")]
     reward_model = row.get("reward_model")
@@ -218,13 +238,13 @@ def known_answer(row: Row) -> str | None:
         answers.append(reward_model.get("ground_truth"))
     for answer in answers:
         if isinstance(answer, str | int | float):
-            return _result(str(answer)) or str(answer)
+            return _extract_final_answer(str(answer)) or str(answer)
     return None
 
 
 # --- ChatGPT exports, in which the messages of a conversation form a tree ---------------------------------------------
 
-_NOT_SAID = ("user_editable_context", "model_editable_context", "thoughts", "reasoning_recap")
+_HIDDEN_CONTENT_TYPES = ("user_editable_context", "model_editable_context", "thoughts", "reasoning_recap")
 """The `content_type` of nodes that are not messages: the user's settings, and reasoning summaries."""
 
 
@@ -236,20 +256,20 @@ def is_chatgpt(row: Row) -> bool:
     )
 
 
-def chatgpt(row: Row) -> Example:
+def parse_chatgpt(row: Row) -> Example:
     """Parse the branch that the user saw last, up to the first image, file or tool call, which are not exported."""
-    (nodes,) = need(row, "mapping")
+    (nodes,) = require_fields(row, "mapping")
     turns = []
-    for message in _branch(nodes, row.get("current_node")):
-        text = _text(message)
+    for message in _iter_branch(nodes, row.get("current_node")):
+        text = _message_text(message)
         if text is None:
             turns.append(Message("tool", ""))
             break
         turns.append(Message(message["author"]["role"], text))
-    return single(row, *conversation(tuple(turns)), ("mapping", "current_node"))
+    return build_single_example(row, *split_prompt_and_response(tuple(turns)), ("mapping", "current_node"))
 
 
-def _branch(nodes: Mapping[str, Any], last: Any) -> Iterator[Mapping[str, Any]]:
+def _iter_branch(nodes: Mapping[str, Any], last: Any) -> Iterator[Mapping[str, Any]]:
     """Yield the messages from the root to `last`. The tree branches where a turn was edited or regenerated."""
     place = last
     if place not in nodes:
@@ -258,18 +278,18 @@ def _branch(nodes: Mapping[str, Any], last: Any) -> Iterator[Mapping[str, Any]]:
     while place in nodes and len(path) < len(nodes):
         path.append(nodes[place].get("message"))
         place = nodes[place].get("parent")
-    return (message for message in reversed(path) if message and _is_said(message))
+    return (message for message in reversed(path) if message and _is_visible_message(message))
 
 
-def _is_said(message: Mapping[str, Any]) -> bool:
+def _is_visible_message(message: Mapping[str, Any]) -> bool:
     """Return whether a message is shown in the conversation. Empty ones and system messages are not."""
     content = message["content"]
     metadata = message.get("metadata") or {}
     hidden = message["author"]["role"] == "system" or metadata.get("is_visually_hidden_from_conversation")
-    return not hidden and content.get("content_type") not in _NOT_SAID and content.get("parts") != [""]
+    return not hidden and content.get("content_type") not in _HIDDEN_CONTENT_TYPES and content.get("parts") != [""]
 
 
-def _text(message: Mapping[str, Any]) -> str | None:
+def _message_text(message: Mapping[str, Any]) -> str | None:
     """Return the text of a message; None if it has something else, or if it is for a tool or from one."""
     parts = message["content"].get("parts")
     if message["author"]["role"] == "tool" or message.get("recipient", "all") != "all":

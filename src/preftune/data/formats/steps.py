@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from preftune.data.formats.fields import Row, example, need_list
-from preftune.data.formats.turns import prompt_of
+from preftune.data.formats.fields import Row, build_example, require_list
+from preftune.data.formats.turns import parse_prompt_value
 from preftune.data.reasons import RowError
 from preftune.data.records import Comparison, Example, Response, SpanLabel, StepLabel
-from preftune.data.tables.values import score
+from preftune.data.tables.values import parse_score
 
 RIGHT = 1.0
 NEUTRAL = 0.0
 WRONG = -1.0
-SHEPHERD = "ки"
+SHEPHERD_STEP_MARKER = "ки"
 """What Math-Shepherd writes after each step."""
-_TYPES = {"irrelevant", "redundant", "incoherent", "wrong-grounding", "unverifiable"}
+_ERROR_TYPES = {"irrelevant", "redundant", "incoherent", "wrong-grounding", "unverifiable"}
 
 
 class StepColumns(NamedTuple):
@@ -28,14 +28,14 @@ class StepColumns(NamedTuple):
     labels: Callable[[Any, int], Sequence[float | None]]
 
 
-def _until_mistake(first: int) -> Callable[[Any, int], list[float | None]]:
+def _labels_from_first_mistake(first: int) -> Callable[[Any, int], list[float | None]]:
     """Return a converter for verdicts that number the first wrong step from `first`.
 
     A null verdict means no mistake.
     """
 
     def labels(verdict: Any, count: int) -> list[float | None]:
-        number = score(verdict)
+        number = parse_score(verdict)
         if number is None:
             return [RIGHT] * count
         mistake = int(number) - first
@@ -48,59 +48,63 @@ def _until_mistake(first: int) -> Callable[[Any, int], list[float | None]]:
     return labels
 
 
-def _listed(verdict: Any, count: int) -> list[float | None]:
+def _labels_from_wrong_steps(verdict: Any, count: int) -> list[float | None]:
     """Convert a list of the wrong steps, counted from 1. A few rows of PRMBench name steps past the end."""
-    wrong = {int(n) for n in need_list(verdict, "error_steps")}
+    wrong = {int(n) for n in require_list(verdict, "error_steps")}
     return [WRONG if n in wrong else RIGHT for n in range(1, count + 1)]
 
 
-def _each(verdict: Any, count: int) -> list[float | None]:
+def _labels_from_list(verdict: Any, count: int) -> list[float | None]:
     """Convert one label per step: true or false, a probability, or null."""
-    labels = need_list(verdict, "labels")
+    labels = require_list(verdict, "labels")
     if len(labels) != count:
         raise RowError("bad_label", f"{len(labels)} labels for {count} steps")
     step_labels = []
     for label in labels:
         if isinstance(label, bool):
             label = float(label)
-        step_labels.append(as_label(score(label)))
+        step_labels.append(probability_to_step_label(parse_score(label)))
     return step_labels
 
 
-def as_label(right: float | None) -> float | None:
+def probability_to_step_label(right: float | None) -> float | None:
     """Return a step's label from the probability that it is right. 0 becomes WRONG, because label 0 means neutral."""
     return WRONG if right == 0 else right
 
 
-_KNOWN = (
-    StepColumns("prompt", "completions", "labels", _each),  # TRL
-    StepColumns("input", "steps", "mistake_index", _until_mistake(0)),  # BIG-Bench Mistake
-    StepColumns("problem", "student_incorrect_solution", "incorrect_index", _until_mistake(0)),  # StepVerify
+_STEP_COLUMNS = (
+    StepColumns("prompt", "completions", "labels", _labels_from_list),  # TRL
+    StepColumns("input", "steps", "mistake_index", _labels_from_first_mistake(0)),  # BIG-Bench Mistake
+    StepColumns(
+        "problem", "student_incorrect_solution", "incorrect_index", _labels_from_first_mistake(0)
+    ),  # StepVerify
     # MR-GSM8K
-    StepColumns("question", "model_output_steps", "model_output_solution_first_error_step", _until_mistake(1)),
-    StepColumns("question", "modified_process", "error_steps", _listed),  # PRMBench
+    StepColumns(
+        "question", "model_output_steps", "model_output_solution_first_error_step", _labels_from_first_mistake(1)
+    ),
+    StepColumns("question", "modified_process", "error_steps", _labels_from_wrong_steps),  # PRMBench
 )
 
-LAYOUTS = tuple(known[:3] for known in _KNOWN)
+LAYOUTS = tuple(known[:3] for known in _STEP_COLUMNS)
 
 
-def judged(row: Row) -> Example:
+def parse_step_labels(row: Row) -> Example:
     """Parse one solution with a label for each step."""
-    for layout in _KNOWN:
+    for layout in _STEP_COLUMNS:
         if all(name in row for name in layout[:3]):
             break
     else:
         raise RowError("missing_field", "steps and their labels")
-    texts = [str(text).strip() for text in need_list(row[layout.steps], layout.steps)]
+    texts = [str(text).strip() for text in require_list(row[layout.steps], layout.steps)]
     steps = [
         StepLabel(text, label)
         for text, label in zip(texts, layout.labels(row[layout.verdict], len(texts)), strict=True)
         if text
     ]
-    return example(row, prompt_of(row[layout.prompt]), [solution(steps)], layout[:3])
+    return build_example(row, parse_prompt_value(row[layout.prompt]), [build_solution(steps)], layout[:3])
 
 
-def solution(steps: Sequence[StepLabel], *, finished: bool = True) -> Response:
+def build_solution(steps: Sequence[StepLabel], *, finished: bool = True) -> Response:
     """Build a response with one step per line, labelled false if a step is wrong, true if all are right or neutral."""
     labels = [step.label for step in steps]
     is_right = None
@@ -111,11 +115,11 @@ def solution(steps: Sequence[StepLabel], *, finished: bool = True) -> Response:
     return Response("\n".join(step.text for step in steps), label=is_right, steps=tuple(steps), finished=finished)
 
 
-def math_shepherd(row: Row) -> Example:
+def parse_math_shepherd(row: Row) -> Example:
     """Parse Math-Shepherd: `input` has the question and a marker after each step; `label` has + or - instead."""
     text = str(row["input"])
     labels = str(row["label"])
-    *parts, _ = text.split(SHEPHERD)
+    *parts, _ = text.split(SHEPHERD_STEP_MARKER)
     question, first, rest = (parts or [""])[0].partition("Step 1:")
     if not first:
         raise RowError("missing_field", "Step 1:")
@@ -130,10 +134,10 @@ def math_shepherd(row: Row) -> Example:
         step = part if steps else first + rest
         steps.append(StepLabel(step.strip(), label))
         position += 1
-    return example(row, prompt_of(question.strip()), [solution(steps)], ("input", "label"))
+    return build_example(row, parse_prompt_value(question.strip()), [build_solution(steps)], ("input", "label"))
 
 
-def prm800k(row: Row) -> Example:
+def parse_prm800k(row: Row) -> Example:
     """Parse PRM800K: the annotator's solution, and a response per alternative step, with only that step labelled."""
     question = row["question"]
     if not isinstance(question, dict) or "problem" not in question:
@@ -144,11 +148,11 @@ def prm800k(row: Row) -> Example:
         chosen = step.get("chosen_completion")
         taken = None
         for n, completion in enumerate(step["completions"] or ()):
-            labelled = StepLabel(completion["text"].strip(), score(completion.get("rating")))
+            labelled = StepLabel(completion["text"].strip(), parse_score(completion.get("rating")))
             if n == chosen:
                 taken = labelled
             elif labelled.label is not None:
-                others.append(solution([*(StepLabel(before.text) for before in path), labelled], finished=False))
+                others.append(build_solution([*(StepLabel(before.text) for before in path), labelled], finished=False))
         if taken is None and step.get("human_completion"):
             written = step["human_completion"]
             text = written["text"] if isinstance(written, dict) else str(written)
@@ -159,21 +163,23 @@ def prm800k(row: Row) -> Example:
     finished = row["label"].get("finish_reason") == "solution"
     responses = others
     if any(before.label is not None for before in path):
-        responses = [solution(path, finished=finished), *others]
+        responses = [build_solution(path, finished=finished), *others]
     answer = question.get("ground_truth_answer")
     if answer is not None:
         answer = str(answer)
-    return example(row, prompt_of(question["problem"]), responses, ("question", "label"), reference_answer=answer)
+    return build_example(
+        row, parse_prompt_value(question["problem"]), responses, ("question", "label"), reference_answer=answer
+    )
 
 
-def fine_grained(row: Row) -> Example:
+def parse_fine_grained(row: Row) -> Example:
     """Parse Fine-grained RLHF: four answers compared with each other, with the errors of the first one as spans."""
     texts = [str(row[f"prediction {n}"]) for n in range(1, 5)]
     spans = []
     for error in row["feedback"]["errors"]:
         kind = str(error["error type"]).casefold()
         spans.append(SpanLabel(int(error["start"]), min(int(error["end"]), len(texts[0])), kind, 1.0))
-    first = Response(texts[0], spans=tuple(spans), meta={"spans": sorted(_TYPES)})
+    first = Response(texts[0], spans=tuple(spans), meta={"spans": sorted(_ERROR_TYPES)})
     pairs = [(i, j) for i in range(4) for j in range(i + 1, 4)]
     outcomes = {0: 0.5, 1: 1.0, 2: 0.0}
     comparisons = tuple(
@@ -182,4 +188,4 @@ def fine_grained(row: Row) -> Example:
     passages = "\n\n".join(" ".join(map(str, sentences)) for _, *sentences in row.get("passages") or ())
     prompt = "\n\n".join(part for part in (passages, str(row["question"])) if part)
     used = ("question", "passages", "feedback", "preference", "gold", *(f"prediction {n}" for n in range(1, 5)))
-    return example(row, prompt, [first, *map(Response, texts[1:])], used, comparisons=comparisons)
+    return build_example(row, prompt, [first, *map(Response, texts[1:])], used, comparisons=comparisons)

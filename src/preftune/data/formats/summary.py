@@ -12,7 +12,7 @@ from preftune.data.formats.order import strict_pairs
 
 
 @dataclass(frozen=True, slots=True)
-class Lengths:
+class LengthStatistics:
     """Smallest, median, mean, 95th percentile and largest length, in characters."""
 
     least: int
@@ -23,7 +23,7 @@ class Lengths:
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class DatasetSummary:
     """Counts over the usable records.
 
     `repeated_examples` have the same prompt and responses as an earlier record. `tied` have several responses without
@@ -42,11 +42,11 @@ class Summary:
     better_longer: float | None
     labels: dict[bool, int]
     scored: int
-    prompt_lengths: Lengths
-    response_lengths: Lengths | None
+    prompt_lengths: LengthStatistics
+    response_lengths: LengthStatistics | None
 
 
-def summarise(dataset: Dataset) -> Summary:
+def summarise_dataset(dataset: Dataset) -> DatasetSummary:
     """Compute the statistics of a dataset with at least one record."""
     examples = dataset.examples
     pairs = [strict_pairs(example) for example in examples]
@@ -56,7 +56,7 @@ def summarise(dataset: Dataset) -> Summary:
     plain = [example.prompt for example in examples if isinstance(example.prompt, str)]
     turns = [example.prompt for example in examples if not isinstance(example.prompt, str)]
     conversation_lengths = [sum(len(turn.content) for turn in prompt) for prompt in turns]
-    return Summary(
+    return DatasetSummary(
         examples=len(examples),
         prompts=len({prompt_key(example) for example in examples}),
         repeated_examples=len(examples) - len({example.id for example in examples}),
@@ -68,8 +68,8 @@ def summarise(dataset: Dataset) -> Summary:
         better_longer=sum(longer) / len(longer) if longer else None,
         labels=dict(Counter(response.label for response in responses if response.label is not None)),
         scored=sum(response.score is not None for response in responses),
-        prompt_lengths=lengths([*map(len, plain), *conversation_lengths]),
-        response_lengths=lengths(len(response.text) for response in responses) if responses else None,
+        prompt_lengths=length_statistics([*map(len, plain), *conversation_lengths]),
+        response_lengths=length_statistics(len(response.text) for response in responses) if responses else None,
     )
 
 
@@ -80,14 +80,14 @@ def _longer_outcome(better_length: int, worse_length: int) -> float:
     return float(better_length > worse_length)
 
 
-def lengths(values: Iterable[int]) -> Lengths:
+def length_statistics(values: Iterable[int]) -> LengthStatistics:
     """Compute order statistics (nearest rank) and the mean."""
     ordered = sorted(values)
 
     def quantile(share: float) -> int:
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
 
-    return Lengths(ordered[0], quantile(0.5), sum(ordered) / len(ordered), quantile(0.95), ordered[-1])
+    return LengthStatistics(ordered[0], quantile(0.5), sum(ordered) / len(ordered), quantile(0.95), ordered[-1])
 
 
 def _histogram(values: Iterable[int]) -> dict[int, int]:

@@ -7,16 +7,16 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any
 
-from preftune.data.dataset import Dropped
+from preftune.data.dataset import DroppedRow
 from preftune.data.formats import choices, open_webui, preference, several, single, steps
-from preftune.data.formats.fields import Row, checked
+from preftune.data.formats.fields import Row, validate_example
 from preftune.data.formats.identity import record_id
-from preftune.data.formats.own import own
-from preftune.data.formats.single import chatgpt, is_chatgpt
-from preftune.data.formats.transcripts import columns_of_message, conversation_in
+from preftune.data.formats.own import parse_native_row
+from preftune.data.formats.single import is_chatgpt, parse_chatgpt
+from preftune.data.formats.transcripts import find_message_columns, parse_text_conversation
 from preftune.data.formats.turn_labels import split_rated_prompts, split_rated_turns
-from preftune.data.formats.turns import images_in
-from preftune.data.images import COLUMNS, with_images
+from preftune.data.formats.turns import list_prompt_images
+from preftune.data.images import IMAGE_COLUMNS, attach_images
 from preftune.data.reasons import RowError
 from preftune.data.records import Example
 
@@ -51,7 +51,7 @@ class Format:
             and self.shape(row)
         )
 
-    def record(self, row: Any, where: str = "", *, responses: bool = True) -> Example | Dropped:
+    def record(self, row: Any, where: str = "", *, responses: bool = True) -> Example | DroppedRow:
         """Return the row as a record, or the reason why it cannot be one.
 
         Without `responses` only a prompt is needed.
@@ -63,21 +63,21 @@ class Format:
                 example = row
             else:
                 example = self.parse(row)
-                if images_in(example.prompt) or any(name in row for name in COLUMNS):
-                    example = with_images(example, row)
-            example = checked(example, responses, prompt=self.prompts or not responses)
+                if list_prompt_images(example.prompt) or any(name in row for name in IMAGE_COLUMNS):
+                    example = attach_images(example, row)
+            example = validate_example(example, responses, prompt=self.prompts or not responses)
         except _ROW_ERRORS as error:
-            return _dropped(error, where)
+            return _error_to_dropped(error, where)
         return replace(example, id=example.id or record_id(example), where=where)
 
-    def records(self, row: Any, where: str = "", *, responses: bool = True) -> list[Example | Dropped]:
+    def records(self, row: Any, where: str = "", *, responses: bool = True) -> list[Example | DroppedRow]:
         """Like `record`, but return all records of the row: a conversation with rated answers has one per answer."""
         if not self.split or not isinstance(row, Mapping):
             return [self.record(row, where, responses=responses)]
         try:
             parts = self.split(row)
         except _ROW_ERRORS as error:
-            return [_dropped(error, where)]
+            return [_error_to_dropped(error, where)]
         return [self.record(part, where, responses=responses) for part in parts]
 
 
@@ -89,12 +89,12 @@ def _has_columns(row: Row, names: Sequence[str]) -> bool:
     return all(name in row for name in names)
 
 
-def _dropped(error: Exception, where: str) -> Dropped:
+def _error_to_dropped(error: Exception, where: str) -> DroppedRow:
     if isinstance(error, RowError):
-        return Dropped(where, error.reason, error.detail)
+        return DroppedRow(where, error.reason, error.detail)
     if isinstance(error, KeyError):
-        return Dropped(where, "missing_field", str(error.args[0]))
-    return Dropped(where, "wrong_type", str(error))
+        return DroppedRow(where, "missing_field", str(error.args[0]))
+    return DroppedRow(where, "wrong_type", str(error))
 
 
 def _list_of(kind: type, *names: str) -> Callable[[Row], bool]:
@@ -109,7 +109,7 @@ def _list_of(kind: type, *names: str) -> Callable[[Row], bool]:
     return shape
 
 
-def _is_own(row: Row) -> bool:
+def _is_native_row(row: Row) -> bool:
     """Return whether `responses` are in Preftune's format. Other tools write the model next to the text."""
     items = [item for item in row["responses"] or () if item]
     return _list_of(dict, "responses")(row) and (
@@ -119,7 +119,7 @@ def _is_own(row: Row) -> bool:
 
 _PROMPTS = ("prompt", "query", "instruction", "src", "conversations", "question", "input", "problem", "trajectory")
 _PAIR = ("chosen", "rejected")
-_ANNOTATED = (
+_ANNOTATION_COLUMNS = (
     "label",
     "labels",
     "sentiment",
@@ -140,140 +140,179 @@ _ANNOTATED = (
 _RESPONSES = ("response", "responses", "completion", "completions", "output", *_PAIR)
 
 _FORMATS = (
-    Format("preftune", "Preftune's own record", ("prompt", "responses"), own, shape=_is_own),
+    Format("preftune", "Preftune's own record", ("prompt", "responses"), parse_native_row, shape=_is_native_row),
     Format(
         "prm800k",
         "PRM800K: steps with alternatives, each rated",
         ("question", "label"),
-        steps.prm800k,
+        steps.parse_prm800k,
         shape=lambda row: isinstance(row["label"], dict) and "steps" in row["label"],
     ),
     Format(
         "math-shepherd",
         "Math-Shepherd: + or - after each step",
         ("input", "label"),
-        steps.math_shepherd,
-        shape=lambda row: steps.SHEPHERD in str(row["input"]),
+        steps.parse_math_shepherd,
+        shape=lambda row: steps.SHEPHERD_STEP_MARKER in str(row["input"]),
     ),
-    Format("steps", "a list of steps and which are right (TRL and others)", (), steps.judged, layouts=steps.LAYOUTS),
+    Format(
+        "steps",
+        "a list of steps and which are right (TRL and others)",
+        (),
+        steps.parse_step_labels,
+        layouts=steps.LAYOUTS,
+    ),
     Format(
         "fine-grained",
         "FineGrainedRLHF: errors as spans",
         ("question", "prediction 1", "feedback", "preference"),
-        steps.fine_grained,
+        steps.parse_fine_grained,
     ),
     Format(
-        "ultrafeedback", "UltraFeedback: K completions rated by aspect", ("instruction", "completions"), several.listed
+        "ultrafeedback",
+        "UltraFeedback: K completions rated by aspect",
+        ("instruction", "completions"),
+        several.parse_response_list,
     ),
     Format(
-        "nemo-rl", "NeMo RL: ranked completions", ("context", "completions"), several.listed, shape=several.has_objects
+        "nemo-rl",
+        "NeMo RL: ranked completions",
+        ("context", "completions"),
+        several.parse_response_list,
+        shape=several.has_response_objects,
     ),
     Format(
-        "generations", "chat messages and several replies (distilabel)", ("messages", "generations"), several.listed
+        "generations",
+        "chat messages and several replies (distilabel)",
+        ("messages", "generations"),
+        several.parse_response_list,
     ),
-    Format("pro", "PRO: prefix, suffix and reward of K responses", ("prefix", "suffix", "reward"), several.pro),
+    Format("pro", "PRO: prefix, suffix and reward of K responses", ("prefix", "suffix", "reward"), several.parse_pro),
     Format(
         "kwise",
         "K responses with scores (RRHF, KnowPAT)",
         ("query", "responses"),
-        several.listed,
+        several.parse_response_list,
         shape=_list_of(str, "responses"),
     ),
     Format(
         "kwise-prompt",
         "the same with `prompt`",
         ("prompt", "responses"),
-        several.listed,
+        several.parse_response_list,
         shape=_list_of(str, "responses"),
     ),
-    Format("dsp-domains", "DSP: one response for each domain", ("query", "responses"), several.listed),
+    Format("dsp-domains", "DSP: one response for each domain", ("query", "responses"), several.parse_response_list),
     Format(
         "multiple-choice",
         "answers to choose from (BIG-bench, MMLU, ARC)",
         (),
-        choices.multiple_choice,
+        choices.parse_multiple_choice,
         shape=choices.is_multiple_choice,
     ),
     Format(
         "text-score",
         "K transcripts with scores (DSP, WebGPT)",
         ("text", "score"),
-        several.text_score,
+        several.parse_scored_transcripts,
         shape=_list_of(str, "text"),
     ),
     Format(
         "oasst",
         "Open Assistant: ranked replies to a first message",
         ("prompt",),
-        several.oasst,
+        several.parse_oasst,
         shape=lambda row: isinstance(row["prompt"], Mapping) and isinstance(row["prompt"].get("replies"), list),
     ),
-    Format("paddlenlp-preference", "PaddleNLP pairs", ("src", "tgt", "response", "sort"), several.paddlenlp_preference),
-    Format("sharegpt-preference", "ShareGPT pairs", ("conversations", *_PAIR), preference.chat_preference),
+    Format(
+        "paddlenlp-preference",
+        "PaddleNLP pairs",
+        ("src", "tgt", "response", "sort"),
+        several.parse_paddlenlp_preference,
+    ),
+    Format("sharegpt-preference", "ShareGPT pairs", ("conversations", *_PAIR), preference.parse_chat_preference),
     Format(
         "messages-preference",
         "chat messages and two replies (axolotl)",
         ("messages", *_PAIR),
-        preference.chat_preference,
+        preference.parse_chat_preference,
         unlike=_PROMPTS,
     ),
-    Format("swift-preference", "ms-swift pairs", ("messages",), preference.swift_preference, shape=preference.is_swift),
+    Format(
+        "swift-preference",
+        "ms-swift pairs",
+        ("messages",),
+        preference.parse_swift_preference,
+        shape=preference.is_swift_preference,
+    ),
     Format(
         "numbered-preference",
         "one chosen and several rejected responses",
         (),
-        several.numbered,
-        shape=several.has_numbered,
+        several.parse_numbered_preference,
+        shape=several.has_numbered_rejections,
     ),
-    Format("alpaca-preference", "Alpaca pairs", ("instruction", *_PAIR), preference.alpaca_preference),
-    Format("trl-preference", "TRL pairs, explicit prompt", ("prompt", *_PAIR), preference.trl_preference),
+    Format("alpaca-preference", "Alpaca pairs", ("instruction", *_PAIR), preference.parse_alpaca_preference),
+    Format("trl-preference", "TRL pairs, explicit prompt", ("prompt", *_PAIR), preference.parse_trl_preference),
     Format(
         "trl-preference-implicit",
         "TRL pairs of whole conversations",
         _PAIR,
-        preference.trl_preference,
+        preference.parse_trl_preference,
         unlike=_PROMPTS,
-        shape=preference.are_conversations,
+        shape=preference.is_conversation_pair,
     ),
     Format(
         "hh",
         "Anthropic HH transcripts",
         _PAIR,
-        several.hh,
+        several.parse_hh,
         unlike=_PROMPTS,
         shape=lambda row: all(isinstance(row[name], str | None) for name in _PAIR),
     ),
-    Format("arena", "Chatbot Arena: two conversations and the winner", (), several.arena, layouts=several.ARENA),
+    Format("arena", "Chatbot Arena: two conversations and the winner", (), several.parse_arena, layouts=several.ARENA),
     Format(
         "nectar",
         "a list of answers with their ranks or scores (Nectar)",
         (),
-        several.listed,
+        several.parse_response_list,
         unlike=("response", "completion", "answer", "output", *_PAIR),
-        shape=several.has_objects,
+        shape=several.has_response_objects,
     ),
     Format(
         "webgpt",
         "WebGPT: two answers with scores",
         ("question", "answer_0", "answer_1", "score_0", "score_1"),
-        several.webgpt,
+        several.parse_webgpt,
     ),
-    Format("summaries", "OpenAI: two summaries and the better one", ("info", "summaries", "choice"), several.summaries),
     Format(
-        "prodigy", "Prodigy: accepted and rejected responses", ("answer",), several.prodigy, shape=several.is_prodigy
+        "summaries",
+        "OpenAI: two summaries and the better one",
+        ("info", "summaries", "choice"),
+        several.parse_summary_comparison,
     ),
-    Format("two-responses", "two responses and which is better", (), several.compared, layouts=several.LAYOUTS),
     Format(
-        "ratings", "HelpSteer: one response rated by attribute", ("prompt", "response", "helpfulness"), several.rated
+        "prodigy",
+        "Prodigy: accepted and rejected responses",
+        ("answer",),
+        several.parse_prodigy,
+        shape=several.is_prodigy,
+    ),
+    Format("two-responses", "two responses and which is better", (), several.parse_comparison, layouts=several.LAYOUTS),
+    Format(
+        "ratings",
+        "HelpSteer: one response rated by attribute",
+        ("prompt", "response", "helpfulness"),
+        several.parse_helpsteer_ratings,
     ),
     Format(
         "trl-unpaired",
         "TRL unpaired preference (KTO)",
         ("prompt", "completion", "label"),
-        lambda row: single.trl_completion(row, ("label",)),
+        lambda row: single.parse_trl_completion(row, ("label",)),
         shape=lambda row: not isinstance(row["label"], dict | list),
     ),
-    Format("trl-completion", "TRL prompt-completion", ("prompt", "completion"), single.trl_completion),
+    Format("trl-completion", "TRL prompt-completion", ("prompt", "completion"), single.parse_trl_completion),
     Format(
         "open-webui",
         "chats or feedback exported from Open WebUI",
@@ -282,21 +321,21 @@ _FORMATS = (
         shape=open_webui.is_export,
         split=open_webui.parse_all,
     ),
-    Format("sharegpt", "ShareGPT conversations", ("conversations",), single.chat, split=split_rated_turns),
+    Format("sharegpt", "ShareGPT conversations", ("conversations",), single.parse_chat, split=split_rated_turns),
     Format(
         "messages-response",
         "chat messages and the reply (distilabel)",
         ("messages",),
-        single.answered,
-        shape=single.is_answered,
+        single.parse_messages_with_response,
+        shape=single.has_separate_response,
     ),
-    Format("messages", "chat messages", ("messages",), single.chat, split=split_rated_turns),
-    Format("chatgpt", "conversations exported from ChatGPT", ("mapping",), chatgpt, shape=is_chatgpt),
+    Format("messages", "chat messages", ("messages",), single.parse_chat, split=split_rated_turns),
+    Format("chatgpt", "conversations exported from ChatGPT", ("mapping",), parse_chatgpt, shape=is_chatgpt),
     Format(
         "gemini",
         "Gemini's messages",
         ("contents",),
-        single.gemini,
+        single.parse_gemini,
         shape=_list_of(dict, "contents"),
         split=split_rated_turns,
     ),
@@ -304,34 +343,34 @@ _FORMATS = (
         "text",
         "a whole conversation in one text (Alpaca, Guanaco, ChatML)",
         ("text",),
-        single.whole_text,
+        single.parse_conversation_text,
         shape=lambda row: (
             isinstance(row["text"], str)
             and not isinstance(row.get("label"), list)
-            and any(conversation_in(row["text"]))
+            and any(parse_text_conversation(row["text"]))
         ),
     ),
     Format(
         "plain-text",
         "text to learn as it is (continued pretraining)",
         ("text",),
-        single.plain_text,
-        unlike=(*_ANNOTATED, "role", *_PROMPTS, *_RESPONSES),
+        single.parse_plain_text,
+        unlike=(*_ANNOTATION_COLUMNS, "role", *_PROMPTS, *_RESPONSES),
         prompts=False,
-        shape=lambda row: isinstance(row["text"], str | None) and columns_of_message(row) is None,
+        shape=lambda row: isinstance(row["text"], str | None) and find_message_columns(row) is None,
     ),
-    Format("alpaca", "Alpaca instructions", ("instruction", "output"), single.alpaca),
-    Format("paddlenlp", "PaddleNLP SFT data", ("src", "tgt"), single.src_tgt),
-    Format("advertisegen", "AdvertiseGen", ("content", "summary"), single.advertise_gen),
+    Format("alpaca", "Alpaca instructions", ("instruction", "output"), single.parse_alpaca),
+    Format("paddlenlp", "PaddleNLP SFT data", ("src", "tgt"), single.parse_paddlenlp),
+    Format("advertisegen", "AdvertiseGen", ("content", "summary"), single.parse_advertise_gen),
     Format(
         "question-answer",
         "worked answers (GSM8K)",
         ("question", "answer"),
-        single.question_answer,
+        single.parse_question_answer,
         shape=lambda row: (
             isinstance(row["question"], str | list | None)
             and not isinstance(row["answer"], Mapping)
-            and not (single.is_worked(row) or choices.names_choice(row))
+            and not (single.has_worked_solution(row) or choices.has_answer_key(row))
         ),
     ),
 )
@@ -357,24 +396,24 @@ _PROMPT_FORMATS = (
         "prompts",
         "prompts without responses",
         ("prompt",),
-        single.only_prompt,
+        single.parse_prompt,
         unlike=_RESPONSES,
-        shape=lambda row: not choices.names_choice(row),
+        shape=lambda row: not choices.has_answer_key(row),
     ),
     Format(
         "prompts-messages",
         "chat messages",
         ("messages",),
-        single.chat_only,
+        single.parse_chat_prompt,
         unlike=_PAIR,
-        shape=lambda row: not preference.is_swift(row),
+        shape=lambda row: not preference.is_swift_preference(row),
         split=split_rated_prompts,
     ),
     Format(
         "prompts-sharegpt",
         "ShareGPT conversations",
         ("conversations",),
-        single.chat_only,
+        single.parse_chat_prompt,
         unlike=_PAIR,
         split=split_rated_prompts,
     ),
@@ -382,16 +421,16 @@ _PROMPT_FORMATS = (
         "prompts-alpaca",
         "instructions without responses",
         ("instruction",),
-        single.only_prompt,
+        single.parse_prompt,
         unlike=(*_RESPONSES, "answer"),
     ),
     Format(
         "prompts-question",
         "questions without answers",
         ("question",),
-        single.only_prompt,
+        single.parse_prompt,
         unlike=(*_RESPONSES, "answer"),
-        shape=lambda row: not choices.names_choice(row),
+        shape=lambda row: not choices.has_answer_key(row),
     ),
 )
 PROMPT_FORMATS = {row.name: row for row in _PROMPT_FORMATS}

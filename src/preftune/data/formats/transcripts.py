@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from preftune.data.reasons import RowError
 from preftune.data.records import Message
-from preftune.data.tables.names import cell_words, column_names, plain_name
+from preftune.data.tables.names import cell_words, column_names, normalise_name
 from preftune.data.tables.values import is_missing
 
 ROLES = {word: role for role in ("system", "user", "assistant", "tool") for word in cell_words(role)}
@@ -65,7 +65,7 @@ _ROLES_IN_TEXTS = ROLES | dict.fromkeys(_USER, "user") | dict.fromkeys(_ASSISTAN
 _LLAMA_2 = re.compile(
     r"\[INST\](?:\s*<<SYS>>\n(.*?)\n<</SYS>>)?(.*?)\[/INST\](.*?)(?:</s>|(?=<s>|\[INST\])|\Z)", re.DOTALL
 )
-_ENDS = (
+_END_TOKENS = (
     *("</s>", "<eos>", "<end_of_turn>", "<｜end▁of▁sentence｜>"),
     *("<|im_end|>", "<|eot_id|>", "<|end|>", "<|endoftext|>", "<|end_of_text|>"),
 )
@@ -88,7 +88,7 @@ def is_transcript(text: str) -> bool:
     return text.startswith(tuple(_MARKERS))
 
 
-def transcript(text: str) -> list[TranscriptTurn]:
+def split_transcript(text: str) -> list[TranscriptTurn]:
     """Split a transcript at its role markers. Raises RowError if it does not begin with one."""
     for opening, marker in _MARKERS.items():
         if text.lstrip().startswith(opening.lstrip()):
@@ -101,13 +101,13 @@ def transcript(text: str) -> list[TranscriptTurn]:
     raise RowError("not_a_transcript", f"text begins {text[:40]!r}")
 
 
-def conversation_in(text: str) -> tuple[Message, ...]:
+def parse_text_conversation(text: str) -> tuple[Message, ...]:
     """Return the turns of a text that is a whole conversation; none if it is other text.
 
     Text before the first turn is a system turn, except for Alpaca's standard preamble.
     """
     if text.lstrip().startswith(tuple(opening.lstrip() for opening in _MARKERS)):
-        turns = tuple(turn.message for turn in transcript(text))
+        turns = tuple(turn.message for turn in split_transcript(text))
         if _has_answer(turns):
             return turns
     if "[INST]" in text and "[/INST]" in text:
@@ -117,7 +117,7 @@ def conversation_in(text: str) -> tuple[Message, ...]:
             for turn in zip(("system", "user", "assistant"), match.groups(), strict=True)
         ]
         return tuple(Message(role, content.strip()) for role, content in spoken if content and content.strip())
-    styles = (_split(text, begins) for begins in (*_TEMPLATES, *_HEADINGS, *_LABELS))
+    styles = (_split_at_markers(text, begins) for begins in (*_TEMPLATES, *_HEADINGS, *_LABELS))
     return next(filter(_has_answer, styles), ())
 
 
@@ -125,7 +125,7 @@ def _has_answer(turns: tuple[Message, ...]) -> bool:
     return ("user", "assistant") in [(first.role, second.role) for first, second in pairwise(turns)]
 
 
-def _split(text: str, begins: re.Pattern[str]) -> tuple[Message, ...]:
+def _split_at_markers(text: str, begins: re.Pattern[str]) -> tuple[Message, ...]:
     """Split a text into turns at each match of `begins`; return no turns if there are fewer than two."""
     openings = list(begins.finditer(text))
     if len(openings) < 2:
@@ -141,7 +141,7 @@ def _split(text: str, begins: re.Pattern[str]) -> tuple[Message, ...]:
         content = text[match.end() : end]
         if following and begins not in _TEMPLATES:
             content = content.rstrip()
-        content = _without_ends(content)
+        content = _strip_end_tokens(content)
         if match[1] == "Instruction":
             instruction, _, alpaca_input = content.partition("### Input:")
             content = instruction.rstrip()
@@ -151,41 +151,43 @@ def _split(text: str, begins: re.Pattern[str]) -> tuple[Message, ...]:
     return tuple(turns)
 
 
-def _without_ends(text: str) -> str:
+def _strip_end_tokens(text: str) -> str:
     """Remove trailing end-of-turn tokens, and the whitespace after them."""
     stripped = text.rstrip()
-    while stripped.endswith(_ENDS):
-        text = next(stripped.removesuffix(end) for end in _ENDS if stripped.endswith(end))
+    while stripped.endswith(_END_TOKENS):
+        text = next(stripped.removesuffix(end) for end in _END_TOKENS if stripped.endswith(end))
         stripped = text.rstrip()
     return text
 
 
 # --- tables with a message in each row --------------------------------------------------------------------------------
 
-_OF_TURN = re.compile("(?:comment|message|turn)_")
+_TURN_PREFIX = re.compile("(?:comment|message|turn)_")
 
 
-def is_speaker(column: str) -> bool:
+def is_speaker_column(column: str) -> bool:
     """Return whether a column's name suggests the author of a turn."""
-    return _OF_TURN.sub("", plain_name(column), count=1) in column_names("speaker")
+    return _TURN_PREFIX.sub("", normalise_name(column), count=1) in column_names("speaker")
 
 
-def is_text(column: str) -> bool:
+def is_message_column(column: str) -> bool:
     """Return whether a column's name suggests the text of a turn."""
-    return plain_name(column) in column_names("said")
+    return normalise_name(column) in column_names("said")
 
 
-def role_in(cell: Any) -> str:
+def parse_role_cell(cell: Any) -> str:
     """Return the role that a cell names, as a key of ROLES; the cell itself where it names a person."""
     name = str(cell).strip()
-    return next((role for role in (name.lower(), plain_name(name)) if role in ROLES), name)
+    return next((role for role in (name.lower(), normalise_name(name)) if role in ROLES), name)
 
 
-def columns_of_message(row: Mapping[str, Any]) -> tuple[str, str] | None:
+def find_message_columns(row: Mapping[str, Any]) -> tuple[str, str] | None:
     """Return the speaker and text columns of a chat or form. `author` does not count: the text may be an article."""
-    names = {plain_name(name): name for name in reversed(list(row)) if not is_missing(row[name])}
-    speaker = next((column for name, column in names.items() if name != "author" and is_speaker(name)), None)
-    text = next((column for name, column in names.items() if is_text(name) and isinstance(row[column], str)), None)
+    names = {normalise_name(name): name for name in reversed(list(row)) if not is_missing(row[name])}
+    speaker = next((column for name, column in names.items() if name != "author" and is_speaker_column(name)), None)
+    text = next(
+        (column for name, column in names.items() if is_message_column(name) and isinstance(row[column], str)), None
+    )
     if speaker and text and isinstance(row[speaker], str | int):
         return speaker, text
     return None

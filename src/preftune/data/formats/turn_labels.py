@@ -7,9 +7,9 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from preftune.data.formats.fields import Row
-from preftune.data.formats.turns import MARKS, is_learned, single_turns, turn_role, with_marks
-from preftune.data.tables.names import column_names, meanings, plain_name, read_name
-from preftune.data.tables.values import is_missing, is_truth, number_or_none, truth
+from preftune.data.formats.turns import LOSS_MARK_FIELDS, apply_loss_mask, expand_exchanges, is_learned, turn_role
+from preftune.data.tables.names import column_names, normalise_name, parse_column_name, word_meanings
+from preftune.data.tables.values import is_boolean, is_missing, number_or_none, parse_boolean
 
 _CONVERSATION_COLUMNS = ("messages", "conversations", "contents")
 _LABEL_COLUMNS = ("label", "kto_tag")
@@ -32,16 +32,16 @@ class TurnFeedback(NamedTuple):
 @lru_cache(1 << 12)
 def is_feedback_name(name: str) -> bool:
     """Return whether a column or field of this name probably holds a label or a rating."""
-    if name in MARKS:
+    if name in LOSS_MARK_FIELDS:
         return False
-    parsed = read_name(name)
-    if parsed.says("fact", "annotator", "time", "reference"):
+    parsed = parse_column_name(name)
+    if parsed.has_meaning("fact", "annotator", "time", "reference"):
         return False
-    if parsed.says("score", "rank", "label", "votes", "attribute") or _field_kind(name):
+    if parsed.has_meaning("score", "rank", "label", "votes", "attribute") or _field_kind(name):
         return True
     is_flag = parsed.words[:1] == ("is",) or len(parsed.words) == 1
     return is_flag and any(
-        word in column_names("attribute") or meanings(word) & {"good", "bad"} for word in parsed.words
+        word in column_names("attribute") or word_meanings(word) & {"good", "bad"} for word in parsed.words
     )
 
 
@@ -49,7 +49,7 @@ def is_feedback_name(name: str) -> bool:
 def _field_kind(name: str) -> str | None:
     """Return the vocabulary entry that lists this field of a message; None for a field that is not read."""
     kinds = ("turn_label", "turn_negative_label", "turn_score")
-    return next((kind for kind in kinds if plain_name(name) in column_names(kind)), None)
+    return next((kind for kind in kinds if normalise_name(name) in column_names(kind)), None)
 
 
 def iter_feedback_fields(fields: Mapping[str, Any], prefix: str = "", depth: int = 1) -> Iterator[tuple[str, Any]]:
@@ -81,10 +81,10 @@ def read_turn_feedback(turn: Mapping[str, Any]) -> TurnFeedback:
             score = number
             if name == "rating" and number < 0:
                 labels.append(False)
-        elif kind == "turn_negative_label" and is_truth(value):
-            negative_flags.append(bool(truth(value)))
-        elif kind is not None and is_truth(value):
-            labels.append(bool(truth(value)))
+        elif kind == "turn_negative_label" and is_boolean(value):
+            negative_flags.append(bool(parse_boolean(value)))
+        elif kind is not None and is_boolean(value):
+            labels.append(bool(parse_boolean(value)))
         else:
             continue
         paths.add(path)
@@ -107,10 +107,10 @@ def split_rated_turns(row: Row) -> list[Row]:
     column = _conversation_column(row)
     if column is None or not _has_extra_fields(row[column]):
         return [row]
-    turns = single_turns(row[column])
+    turns = expand_exchanges(row[column])
     if not any(_is_answer(turn) and read_turn_feedback(turn).is_given for turn in turns):
         return [row]
-    turns = with_marks(turns, row.get("loss_mask"))
+    turns = apply_loss_mask(turns, row.get("loss_mask"))
     ends = [index for index in range(len(turns)) if _ends_answer(turns, index)]
     rows: list[Row] = []
     first_learned = 0
@@ -130,7 +130,7 @@ def split_rated_turns(row: Row) -> list[Row]:
 def split_rated_prompts(row: Row) -> list[Row]:
     """Like `split_rated_turns`, for reading prompts only: a conversation that ends with a question is one prompt."""
     column = _conversation_column(row)
-    if column is None or not row[column] or not _is_answer(single_turns(row[column])[-1]):
+    if column is None or not row[column] or not _is_answer(expand_exchanges(row[column])[-1]):
         return [row]
     return split_rated_turns(row)
 
@@ -163,7 +163,7 @@ def _ends_answer(turns: list[Any], index: int) -> bool:
 
 def _with_feedback(row: dict[str, Any], feedback: TurnFeedback, *, is_last: bool) -> Row:
     """Add a turn's feedback to its row. A row-level score or positive label applies to the last answer."""
-    row_labels = [truth(row[name]) for name in _LABEL_COLUMNS if is_truth(row.get(name))]
+    row_labels = [parse_boolean(row[name]) for name in _LABEL_COLUMNS if is_boolean(row.get(name))]
     label = feedback.label
     if False in row_labels and (is_last or label is None):
         label = False
@@ -185,7 +185,7 @@ def find_unread_feedback(row: Row, *, reads_turns: bool) -> set[str]:
         turns = value if isinstance(value, list) else [value]
         if not _has_extra_fields(turns):
             continue
-        for turn in single_turns(turns):
+        for turn in expand_exchanges(turns):
             if not isinstance(turn, Mapping) or turn_role(turn) is None:
                 continue
             paths = {path for path, _ in iter_feedback_fields(turn)}

@@ -8,15 +8,15 @@ from dataclasses import replace
 from itertools import islice
 from typing import Any
 
-from preftune.data.dataset import Account
+from preftune.data.dataset import ColumnUsage
 from preftune.data.formats.file_rows import SourceRow
 from preftune.data.formats.recognise import Reading
 from preftune.data.formats.several import find_unread_oasst_labels
 from preftune.data.formats.turn_labels import find_unread_feedback, is_feedback_name, iter_feedback_fields
 from preftune.data.tables.columns import Table
-from preftune.data.tables.judgements import Judgements, of_one
+from preftune.data.tables.judgements import AnnotationColumns, find_response_annotations
 from preftune.data.tables.questions import Question
-from preftune.data.tables.values import are_turns, is_missing, is_truth, number_or_none
+from preftune.data.tables.values import are_turns, is_boolean, is_missing, number_or_none
 from preftune.language import listed, t
 
 _SAMPLE_ROWS = 20
@@ -35,14 +35,16 @@ def add_late_labels(
     for column in candidates:
         filled = (row for _, row in read_rows() if isinstance(row, Mapping) and not is_missing(row.get(column)))
         rows += [{column: row[column]} for row in islice(filled, _SAMPLE_ROWS)]
-    late = of_one(Table(rows, {}))
+    late = find_response_annotations(Table(rows, {}))
     early = how.judgements
     taken_fields = {field.partition(".")[0] for field in (*early.columns, *how.columns)}
     columns = {field: column for field, column in late.columns.items() if field.partition(".")[0] not in taken_fields}
     if not columns:
         return None
     about = listed(filter(None, (early.about, late.about)), " ")
-    return replace(how, judgements=Judgements({**early.columns, **columns}, {**late.scales, **early.scales}, about))
+    return replace(
+        how, judgements=AnnotationColumns({**early.columns, **columns}, {**late.scales, **early.scales}, about)
+    )
 
 
 def find_unread_labels(how: Reading, row: Any) -> set[str]:
@@ -57,8 +59,8 @@ def find_unread_labels(how: Reading, row: Any) -> set[str]:
 
 
 def report_unread_labels(
-    account: Account, how: Reading, rows: Sequence[Mapping[str, Any]], in_messages: Counter[str]
-) -> Account:
+    account: ColumnUsage, how: Reading, rows: Sequence[Mapping[str, Any]], in_messages: Counter[str]
+) -> ColumnUsage:
     """Add notices about unread labels: those in messages or nested columns, and those that legacy runs ignore."""
     lines = list[str]()
     asked = {getattr(line, "column", None) for line in account.questions}
@@ -84,13 +86,13 @@ def report_unread_labels(
                 "restart=true reads it anew."
             )
         )
-    return account + Account(questions=tuple(lines))
+    return account + ColumnUsage(questions=tuple(lines))
 
 
 def _iter_unused_feedback(row: Mapping[str, Any], unused: Sequence[str]) -> Iterator[tuple[str, Any]]:
     columns = {column: row[column] for column in unused if column in row and not are_turns(row[column])}
     for path, value in iter_feedback_fields(columns):
-        is_comment = isinstance(value, str) and not is_truth(value) and number_or_none(value) is None
+        is_comment = isinstance(value, str) and not is_boolean(value) and number_or_none(value) is None
         if not is_comment:
             yield path, value
 
@@ -103,4 +105,4 @@ def _guess_field(path: str, value: Any) -> str | None:
     """Return the field, `label` or `score`, to which a nested value can be mapped."""
     if number_or_none(value) is not None and path.lower().endswith(("rating", "score", "reward", "stars")):
         return "score"
-    return "label" if is_truth(value) else None
+    return "label" if is_boolean(value) else None

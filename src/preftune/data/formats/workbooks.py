@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
 from preftune.data.formats import cells
-from preftune.data.formats.file_rows import LARGEST_WHOLE, SourceRow, sound
-from preftune.data.formats.recognise import is_known, reading
-from preftune.data.formats.shown import shown_numbers
+from preftune.data.formats.file_rows import LARGEST_WHOLE, SourceRow, validate_row
+from preftune.data.formats.recognise import detect_reading, is_known_column
+from preftune.data.formats.shown import read_formatted_numbers
 from preftune.data.reasons import RowError
 from preftune.errors import UserError
 from preftune.language import plural, t
@@ -24,35 +24,37 @@ from preftune.language import plural, t
 _ROWS_TO_TRY = 20
 _ZEROS = re.compile(r"T00:00:00$|(?<=^\d\d:\d\d):00$")
 """The zero parts of an ISO date or time, which a spreadsheet does not display."""
-WORKBOOKS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
+WORKBOOK_SUFFIXES = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 
 
-def sheet_rows(path: Path, name: str, sheet: str | None, heading: int | None = None) -> Iterator[SourceRow]:
+def read_sheet_rows(path: Path, name: str, sheet: str | None, heading: int | None = None) -> Iterator[SourceRow]:
     """Yield the visible rows of `sheet`, by default the first with records.
 
     `heading` is as in `cells.iter_named_rows`.
     """
-    book = _open(path, name)
+    book = _open_workbook(path, name)
     if sheet is not None and sheet not in book.sheet_names:
         raise UserError(
             t("there is no sheet {sheet!r}", sheet),
             where=name,
             fix=t("The sheets are: {names}", ", ".join(book.sheet_names)),
         )
-    title = sheet or next(iter(_filled(book)), book.sheet_names[0])
+    title = sheet or next(iter(_list_filled_sheets(book)), book.sheet_names[0])
     place = name if sheet is not None else f"{name}:{title}"
-    hidden = _hidden_in(path, title)
-    for number, row in cells.table(_as_records(_rows(book, title, heading, hidden.columns)), heading):
+    hidden = _find_hidden_cells(path, title)
+    for number, row in cells.iter_named_rows(
+        _as_records(_read_cell_grid(book, title, heading, hidden.columns)), heading
+    ):
         if number not in hidden.lines:
-            yield SourceRow(f"{place}:{number}", row if isinstance(row, RowError) else sound(row))
+            yield SourceRow(f"{place}:{number}", row if isinstance(row, RowError) else validate_row(row))
 
 
-def sheet_cells(path: Path, sheet: str) -> list[list[str]]:
+def read_sheet_cells(path: Path, sheet: str) -> list[list[str]]:
     """Return the visible cells of a sheet as they are displayed: `10%` where the file has 0.1."""
-    book = _open(path, str(path))
-    hidden = _hidden_in(path, sheet)
-    rows = _rows(book, sheet, None)
-    for (line, column), text in shown_numbers(path, sheet).items():
+    book = _open_workbook(path, str(path))
+    hidden = _find_hidden_cells(path, sheet)
+    rows = _read_cell_grid(book, sheet, None)
+    for (line, column), text in read_formatted_numbers(path, sheet).items():
         if rows[line - 1]:  # else it is a part of the header, which is joined in the next row
             rows[line - 1][column] = text
     displayed = []
@@ -60,14 +62,14 @@ def sheet_cells(path: Path, sheet: str) -> list[list[str]]:
         if line in hidden.lines:
             continue
         visible = [cell for column, cell in enumerate(row) if column not in hidden.columns]
-        displayed.append([_ZEROS.sub("", _text(cell)) for cell in visible])
+        displayed.append([_ZEROS.sub("", _cell_to_text(cell)) for cell in visible])
     return displayed
 
 
-def not_read(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
+def describe_unread_content(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
     """Return notices about what is not read: hidden cells and, unless a sheet was named, other sheets with rows."""
-    used, *others = _filled(_open(path, name)) or [""]
-    hidden = about_hidden_rows(path, name, sheet)
+    used, *others = _list_filled_sheets(_open_workbook(path, name)) or [""]
+    hidden = describe_hidden_cells(path, name, sheet)
     if sheet is not None or not others:
         return hidden
     named = ", ".join(map(repr, others[:3])) + (t(" and more") if len(others) > 3 else "")
@@ -75,15 +77,15 @@ def not_read(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
     return line, *hidden
 
 
-def about_hidden_rows(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
+def describe_hidden_cells(path: Path, name: str, sheet: str | None) -> tuple[str, ...]:
     """Return notices about hidden or filtered rows and hidden columns."""
-    book = _open(path, name)
-    title = sheet or next(iter(_filled(book)), "")
-    hidden = _hidden_in(path, title)
+    book = _open_workbook(path, name)
+    title = sheet or next(iter(_list_filled_sheets(book)), "")
+    hidden = _find_hidden_cells(path, title)
     if title not in book.sheet_names or not any(hidden):
         return ()
-    count = sum(number in hidden.lines for number, _ in _table(book, title))
-    names = cells.heading_of(_as_records(_rows(book, title, None))).names
+    count = sum(number in hidden.lines for number, _ in _iter_sheet_table(book, title))
+    names = cells.find_heading(_as_records(_read_cell_grid(book, title, None))).names
     columns = ", ".join(repr(column) for index, column in enumerate(names) if column and index in hidden.columns)
     notices = []
     if count:
@@ -95,12 +97,12 @@ def about_hidden_rows(path: Path, name: str, sheet: str | None) -> tuple[str, ..
     return tuple(notices)
 
 
-def sheets(path: Path) -> list[str]:
+def list_workbook_sheets(path: Path) -> list[str]:
     """Return the sheets of a workbook that have rows."""
-    return _filled(_open(path, path.name))
+    return _list_filled_sheets(_open_workbook(path, path.name))
 
 
-def _open(path: Path, name: str) -> Any:
+def _open_workbook(path: Path, name: str) -> Any:
     import python_calamine
 
     if zipfile.is_zipfile(path):
@@ -121,7 +123,7 @@ def _open(path: Path, name: str) -> Any:
         ) from error
 
 
-def _filled(book: Any) -> list[str]:
+def _list_filled_sheets(book: Any) -> list[str]:
     """Return the visible sheets with a header and a row. Explanatory ones, such as `How to rate`, come last."""
     visible = [
         sheet
@@ -136,35 +138,35 @@ def _filled(book: Any) -> list[str]:
 
 def _has_records(book: Any, sheet: str) -> bool:
     """Return whether a sheet has known column names or a detectable format."""
-    rows = [row for _, row in islice(_table(book, sheet), _ROWS_TO_TRY) if isinstance(row, dict)]
-    if rows and any(map(is_known, rows[0])):
+    rows = [row for _, row in islice(_iter_sheet_table(book, sheet), _ROWS_TO_TRY) if isinstance(row, dict)]
+    if rows and any(map(is_known_column, rows[0])):
         return True
     try:
-        return bool(reading(rows, sheet, chosen=None, columns=None, prompts=False))
+        return bool(detect_reading(rows, sheet, chosen=None, columns=None, prompts=False))
     except UserError:
         return False
 
 
-def sheet_top(
+def preview_sheet(
     path: Path, name: str, sheet: str | None, heading: int | None
 ) -> tuple[list[cells.Record], cells.Heading]:
     """Return the first raw records of a sheet, and its header."""
-    book = _open(path, name)
-    title = sheet or next(iter(_filled(book)), book.sheet_names[0])
+    book = _open_workbook(path, name)
+    title = sheet or next(iter(_list_filled_sheets(book)), book.sheet_names[0])
     raw: list[list[Any]] = book.get_sheet_by_name(title).to_python(skip_empty_area=False)
-    rows = _rows(book, title, heading, _hidden_in(path, title).columns)
-    return cells.beginning(_as_records(raw)), cells.heading_of(_as_records(rows), heading)
+    rows = _read_cell_grid(book, title, heading, _find_hidden_cells(path, title).columns)
+    return cells.take_first_records(_as_records(raw)), cells.find_heading(_as_records(rows), heading)
 
 
-def _table(book: Any, sheet: str) -> Iterator[tuple[int, dict[str, Any] | RowError]]:
-    return cells.table(_as_records(_rows(book, sheet, None)))
+def _iter_sheet_table(book: Any, sheet: str) -> Iterator[tuple[int, dict[str, Any] | RowError]]:
+    return cells.iter_named_rows(_as_records(_read_cell_grid(book, sheet, None)))
 
 
 def _as_records(rows: list[list[Any]]) -> Iterator[cells.Record]:
-    return ((number, [_text(cell) for cell in row]) for number, row in enumerate(rows, 1))
+    return ((number, [_cell_to_text(cell) for cell in row]) for number, row in enumerate(rows, 1))
 
 
-def _rows(book: Any, sheet: str, heading: int | None, hidden: Set[int] = frozenset()) -> list[list[Any]]:
+def _read_cell_grid(book: Any, sheet: str, heading: int | None, hidden: Set[int] = frozenset()) -> list[list[Any]]:
     """Return a sheet's cells, with `hidden` columns emptied. A cell merged over several rows is repeated in each."""
     worksheet = book.get_sheet_by_name(sheet)
     rows: list[list[Any]] = worksheet.to_python(skip_empty_area=False)
@@ -199,7 +201,7 @@ def _join_header(rows: list[list[Any]], wide: list[tuple[int, int, int]]) -> Non
     if not groups:
         return
     names = rows[header]
-    joined = cells.joined(names, rows[header + 1], groups)
+    joined = cells.join_header_rows(names, rows[header + 1], groups)
     if joined is not None:
         rows[header] = []
         rows[header + 1] = joined
@@ -208,7 +210,7 @@ def _join_header(rows: list[list[Any]], wide: list[tuple[int, int, int]]) -> Non
         names[left : right + 1] = [names[left]] * (right + 1 - left)
 
 
-def _text(cell: Any) -> str:
+def _cell_to_text(cell: Any) -> str:
     """Return a cell as it would be written in a CSV file."""
     if isinstance(cell, bool):
         return str(cell).lower()
@@ -226,32 +228,34 @@ _ROW, _COLUMN = (re.compile(_TAG.format(name)) for name in ("(?:table-)?row", "(
 _ATTRIBUTE = re.compile(r"""(?:\w+:)?([\w-]+)\s*=\s*["']([^"']*)["']""")
 
 
-class _Hidden(NamedTuple):
+class _HiddenCells(NamedTuple):
     """The hidden lines (1-based) and columns (0-based) of a sheet."""
 
     lines: Set[int] = frozenset()
     columns: Set[int] = frozenset()
 
 
-def _hidden_in(path: Path, sheet: str) -> _Hidden:
+def _find_hidden_cells(path: Path, sheet: str) -> _HiddenCells:
     """Return the hidden lines and columns of a sheet. Nothing is found in the binary formats .xls and .xlsb."""
     if not zipfile.is_zipfile(path):
-        return _Hidden()
+        return _HiddenCells()
     with zipfile.ZipFile(path) as book:
         parts = set(book.namelist())
         if "content.xml" in parts:
-            text = _of_open_document(book.read("content.xml").decode(), sheet)
+            text = _find_open_document_table(book.read("content.xml").decode(), sheet)
         elif "xl/workbook.xml" in parts:
-            part = sheet_part(book, sheet)
+            part = find_sheet_part(book, sheet)
             if part not in parts:
-                return _Hidden()
+                return _HiddenCells()
             text = book.read(part).decode()
         else:
-            return _Hidden()
-    return _Hidden({*_hidden(text, _ROW)}, {number - 1 for number in _hidden(text, _COLUMN)})
+            return _HiddenCells()
+    return _HiddenCells(
+        {*_iter_hidden_numbers(text, _ROW)}, {number - 1 for number in _iter_hidden_numbers(text, _COLUMN)}
+    )
 
 
-def _hidden(text: str, kind: re.Pattern[str]) -> Iterator[int]:
+def _iter_hidden_numbers(text: str, kind: re.Pattern[str]) -> Iterator[int]:
     """Return the numbers of the hidden rows or columns, from 1."""
     last = 0
     for tag in kind.finditer(text):
@@ -263,14 +267,14 @@ def _hidden(text: str, kind: re.Pattern[str]) -> Iterator[int]:
             yield from range(first, last + 1)
 
 
-def sheet_part(book: zipfile.ZipFile, sheet: str) -> str:
+def find_sheet_part(book: zipfile.ZipFile, sheet: str) -> str:
     """Return the file of a sheet in an Excel workbook."""
-    elements = _xml(book, "xl/workbook.xml").iterfind("{*}sheets/{*}sheet")
-    link = next((_id(element, "id") for element in elements if element.get("name") == sheet), "")
-    return _linked(book, "xl/workbook.xml").get(link, "")
+    elements = _parse_xml_part(book, "xl/workbook.xml").iterfind("{*}sheets/{*}sheet")
+    link = next((_get_attribute(element, "id") for element in elements if element.get("name") == sheet), "")
+    return _read_relationships(book, "xl/workbook.xml").get(link, "")
 
 
-def _of_open_document(text: str, sheet: str) -> str:
+def _find_open_document_table(text: str, sheet: str) -> str:
     """Return the part of an OpenDocument spreadsheet with this sheet."""
     for table in text.split("<table:table ")[1:]:
         if unescape(dict(_ATTRIBUTE.findall(table.partition(">")[0])).get("name", "")) == sheet:
@@ -280,12 +284,12 @@ def _of_open_document(text: str, sheet: str) -> str:
 
 # --- images: floating above cells, placed in a cell by Excel, or shown by a WPS Office formula ------------------------
 
-Place = tuple[int, int]
+CellPosition = tuple[int, int]
 """A 1-based line and a 0-based column."""
 _WPS = re.compile(r"""DISPIMG\(\s*["']([^"']+)""")
 
 
-def cell_pictures(path: Path, sheet: str) -> dict[Place, bytes]:
+def read_cell_images(path: Path, sheet: str) -> dict[CellPosition, bytes]:
     """Return the images of a sheet by cell. Empty unless the file is from Excel 2007 or later."""
     if not zipfile.is_zipfile(path):
         return {}
@@ -293,57 +297,57 @@ def cell_pictures(path: Path, sheet: str) -> dict[Place, bytes]:
         parts = set(book.namelist())
         if "xl/workbook.xml" not in parts or not any(part.startswith("xl/media/") for part in parts):
             return {}
-        part = sheet_part(book, sheet)
-        files = dict(_floating(book, part)) | dict(_in_cells(book, part, parts))
-        hidden = _hidden_in(path, sheet).columns
+        part = find_sheet_part(book, sheet)
+        files = dict(_iter_floating_images(book, part)) | dict(_iter_in_cell_images(book, part, parts))
+        hidden = _find_hidden_cells(path, sheet).columns
         return {place: book.read(file) for place, file in files.items() if file in parts and place[1] not in hidden}
 
 
-def _xml(book: zipfile.ZipFile, part: str) -> ElementTree.Element:
+def _parse_xml_part(book: zipfile.ZipFile, part: str) -> ElementTree.Element:
     return ElementTree.fromstring(book.read(part))
 
 
-def _linked(book: zipfile.ZipFile, part: str) -> dict[str, str]:
+def _read_relationships(book: zipfile.ZipFile, part: str) -> dict[str, str]:
     """Return the files that a part links to, by relationship id."""
     folder, name = posixpath.split(part)
     links = f"{folder}/_rels/{name}.rels"
     if links not in book.namelist():
         return {}
     files = {}
-    for link in _xml(book, links):
+    for link in _parse_xml_part(book, links):
         target = PurePosixPath("/", folder, link.get("Target", ""))
         files[link.get("Id", "")] = posixpath.normpath(str(target))[1:]
     return files
 
 
-def _id(element: ElementTree.Element | None, name: str) -> str:
+def _get_attribute(element: ElementTree.Element | None, name: str) -> str:
     """Return an attribute regardless of its namespace; "" if it is missing."""
     if element is None:
         return ""
     return next((value for key, value in element.items() if key.rpartition("}")[2] == name), "")
 
 
-def _floating(book: zipfile.ZipFile, part: str) -> Iterator[tuple[Place, str]]:
-    for drawing in _linked(book, part).values():
+def _iter_floating_images(book: zipfile.ZipFile, part: str) -> Iterator[tuple[CellPosition, str]]:
+    for drawing in _read_relationships(book, part).values():
         if "/drawings/drawing" not in drawing:
             continue
-        files = _linked(book, drawing)
-        for anchor in _xml(book, drawing):
+        files = _read_relationships(book, drawing)
+        for anchor in _parse_xml_part(book, drawing):
             start = anchor.find("{*}from")
             image = anchor.find(".//{*}blip")
             if start is not None and image is not None:
                 place = (int(start.findtext("{*}row", "0")) + 1, int(start.findtext("{*}col", "0")))
-                yield place, files.get(_id(image, "embed"), "")
+                yield place, files.get(_get_attribute(image, "embed"), "")
 
 
-def _in_cells(book: zipfile.ZipFile, part: str, parts: set[str]) -> Iterator[tuple[Place, str]]:
+def _iter_in_cell_images(book: zipfile.ZipFile, part: str, parts: set[str]) -> Iterator[tuple[CellPosition, str]]:
     from openpyxl.utils.cell import coordinate_to_tuple  # type: ignore[import-untyped]
 
-    rich = _of_excel(book) if "xl/richData/richValueRel.xml" in parts else []
-    named = _of_wps(book) if "xl/cellimages.xml" in parts else {}
+    rich = _list_excel_cell_images(book) if "xl/richData/richValueRel.xml" in parts else []
+    named = _list_wps_cell_images(book) if "xl/cellimages.xml" in parts else {}
     if not rich and not named:
         return
-    for cell in _xml(book, part).iterfind(".//{*}c"):
+    for cell in _parse_xml_part(book, part).iterfind(".//{*}c"):
         line, column = coordinate_to_tuple(cell.get("r"))
         number = int(cell.get("vm", "0"))
         formula = _WPS.search(cell.findtext("{*}f", ""))
@@ -353,13 +357,15 @@ def _in_cells(book: zipfile.ZipFile, part: str, parts: set[str]) -> Iterator[tup
             yield (line, column - 1), named[formula[1]]
 
 
-def _of_excel(book: zipfile.ZipFile) -> list[str]:
+def _list_excel_cell_images(book: zipfile.ZipFile) -> list[str]:
     """Return the files of Excel's in-cell images, in the order of the cells' `vm` attribute."""
     links = "xl/richData/richValueRel.xml"
-    metadata = _xml(book, "xl/metadata.xml")
-    ids = [_id(link, "id") for link in _xml(book, links)]
-    files = _linked(book, links)
-    values = [value.findtext("{*}v", "") for value in _xml(book, "xl/richData/rdrichvalue.xml").iterfind("{*}rv")]
+    metadata = _parse_xml_part(book, "xl/metadata.xml")
+    ids = [_get_attribute(link, "id") for link in _parse_xml_part(book, links)]
+    files = _read_relationships(book, links)
+    values = [
+        value.findtext("{*}v", "") for value in _parse_xml_part(book, "xl/richData/rdrichvalue.xml").iterfind("{*}rv")
+    ]
     value_indices = [int(block.get("i", "0")) for block in metadata.iterfind(".//{*}rvb")]
     images = []
     for record in metadata.iterfind("{*}valueMetadata/{*}bk/{*}rc"):
@@ -371,11 +377,11 @@ def _of_excel(book: zipfile.ZipFile) -> list[str]:
     return images
 
 
-def _of_wps(book: zipfile.ZipFile) -> dict[str, str]:
+def _list_wps_cell_images(book: zipfile.ZipFile) -> dict[str, str]:
     """Return the files of WPS Office's in-cell images, by the names that formulas use."""
-    files = _linked(book, "xl/cellimages.xml")
+    files = _read_relationships(book, "xl/cellimages.xml")
     images = {}
-    for element in _xml(book, "xl/cellimages.xml").iterfind(".//{*}pic"):
-        name = _id(element.find(".//{*}cNvPr"), "name")
-        images[name] = files.get(_id(element.find(".//{*}blip"), "embed"), "")
+    for element in _parse_xml_part(book, "xl/cellimages.xml").iterfind(".//{*}pic"):
+        name = _get_attribute(element.find(".//{*}cNvPr"), "name")
+        images[name] = files.get(_get_attribute(element.find(".//{*}blip"), "embed"), "")
     return images

@@ -14,19 +14,19 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from preftune.data.dataset import Dropped
+from preftune.data.dataset import DroppedRow
 from preftune.data.formats.grouping import find_best_responses, group_scored_rows, is_outscored, single_score
-from preftune.data.formats.identity import about_joined, record_id
+from preftune.data.formats.identity import describe_merge, record_id
 from preftune.data.formats.order import strict_pairs
-from preftune.data.formats.own import own_row
-from preftune.data.formats.recognise import recognise
+from preftune.data.formats.own import to_native_row
+from preftune.data.formats.recognise import detect_format
 from preftune.data.formats.table import FORMATS
-from preftune.data.formats.turns import images_in
+from preftune.data.formats.turns import list_prompt_images
 from preftune.data.images import IMAGES
-from preftune.data.records import FACTS, Comparison, Example, Message, Response
+from preftune.data.records import RETRIEVAL_KEY, Comparison, Example, Message, Response
 from preftune.errors import UserError
 from preftune.language import listed, t
-from preftune.runs.durable import explained, replace_file
+from preftune.runs.durable import explain_io_errors, write_atomically
 
 # --- from a record to a row of another format -------------------------------------------------------------------------
 
@@ -35,11 +35,11 @@ class Inexpressible(Exception):
     """The format cannot hold this record. The message completes "3 records ..."."""
 
 
-def _dicts(turns: Sequence[Message]) -> list[dict[str, Any]]:
+def _turns_to_dicts(turns: Sequence[Message]) -> list[dict[str, Any]]:
     return [{"role": turn.role, "content": turn.content, **turn.extra} for turn in turns]
 
 
-def _facts(example: Example) -> dict[str, Any]:
+def _metadata_columns(example: Example) -> dict[str, Any]:
     """Return the common metadata columns; for a pair also `score_chosen`, `score_rejected` and TRL's `margin`."""
     columns: dict[str, Any] = {
         "source": example.source,
@@ -55,40 +55,46 @@ def _facts(example: Example) -> dict[str, Any]:
     return {name: value for name, value in columns.items() if value is not None}
 
 
-def _answers(example: Example, render: Callable[[Response], Any], column: str, label_column: str) -> dict[str, Any]:
+def _response_columns(
+    example: Example, render: Callable[[Response], Any], column: str, label_column: str
+) -> dict[str, Any]:
     """Render the responses as `chosen` and `rejected`, or the only one in `column` with its label, and add metadata."""
     first, *others = example.responses
     if others:
-        return {"chosen": render(first), "rejected": render(others[0])} | _facts(example)
+        return {"chosen": render(first), "rejected": render(others[0])} | _metadata_columns(example)
     row = {column: render(first)}
     if first.label is not None:
         row[label_column] = first.label
-    return row | _facts(example)
+    return row | _metadata_columns(example)
 
 
-def _turns(example: Example) -> tuple[Message, ...]:
+def _require_turns(example: Example) -> tuple[Message, ...]:
     if isinstance(example.prompt, str):
         raise TypeError("the prompt must be turns")
     return example.prompt
 
 
-def trl(example: Example) -> dict[str, Any]:
+def to_trl_row(example: Example) -> dict[str, Any]:
     """Convert to TRL's preference, completion or unpaired format: strings for a plain prompt, otherwise messages."""
     if isinstance(example.prompt, str):
-        return {"prompt": example.prompt} | _answers(example, lambda response: response.text, "completion", "label")
-    return {"prompt": _dicts(example.prompt)} | _answers(example, _to_assistant_messages, "completion", "label")
+        return {"prompt": example.prompt} | _response_columns(
+            example, lambda response: response.text, "completion", "label"
+        )
+    return {"prompt": _turns_to_dicts(example.prompt)} | _response_columns(
+        example, _to_assistant_messages, "completion", "label"
+    )
 
 
 def _to_assistant_messages(response: Response) -> list[dict[str, Any]]:
-    return _dicts([Message("assistant", response.text, response.extra)])
+    return _turns_to_dicts([Message("assistant", response.text, response.extra)])
 
 
-def _exchanges(example: Example, name: str, *, system: bool) -> tuple[str, list[str], list[str]]:
+def _split_exchanges(example: Example, name: str, *, system: bool) -> tuple[str, list[str], list[str]]:
     """Split a prompt into (system text, user turns, assistant turns).
 
     Raises Inexpressible unless the turns alternate and end with the user.
     """
-    rest = _turns(example)
+    rest = _require_turns(example)
     opening = ""
     if rest and rest[0].role == "system":
         opening = rest[0].content
@@ -101,85 +107,87 @@ def _exchanges(example: Example, name: str, *, system: bool) -> tuple[str, list[
     return opening, [turn.content for turn in rest[::2]], [turn.content for turn in rest[1::2]]
 
 
-def paddlenlp(example: Example) -> dict[str, Any]:
+def to_paddlenlp_row(example: Example) -> dict[str, Any]:
     """Convert to PaddleNLP: pairs have src, tgt, response (chosen first) and sort [1, 0]; SFT appends to tgt.
 
     A labelled response is written as for KTO: alone in `response`, with sort [1] or [0].
     """
-    _, src, tgt = _exchanges(example, "PaddleNLP", system=False)
+    _, src, tgt = _split_exchanges(example, "PaddleNLP", system=False)
     texts = [response.text for response in example.responses]
     label = example.responses[0].label
     if len(texts) == 1 and label is None:
-        return {"src": src, "tgt": [*tgt, *texts]} | _facts(example)
+        return {"src": src, "tgt": [*tgt, *texts]} | _metadata_columns(example)
     sort = [1, 0] if len(texts) == 2 else [int(bool(label))]
-    return {"src": src, "tgt": tgt, "response": texts, "sort": sort} | _facts(example)
+    return {"src": src, "tgt": tgt, "response": texts, "sort": sort} | _metadata_columns(example)
 
 
 _SHAREGPT = {"system": "system", "user": "human", "assistant": "gpt", "tool": "observation"}
 
 
-def _turn(turn: Message) -> dict[str, Any]:
+def _to_sharegpt_turn(turn: Message) -> dict[str, Any]:
     written: dict[str, Any] = {"from": _SHAREGPT[turn.role], "value": turn.content}
     if turn.extra.get("weight") == 0:
         written["loss"] = False
     return written
 
 
-def sharegpt(example: Example) -> dict[str, Any]:
+def to_sharegpt_row(example: Example) -> dict[str, Any]:
     """Convert to ShareGPT as in LLaMA-Factory: pairs have the turns chosen and rejected, and a label is `kto_tag`."""
-    row = _answers(example, lambda response: _turn(Message("assistant", response.text)), "last", "kto_tag")
-    turns = [*map(_turn, _turns(example))]
+    row = _response_columns(
+        example, lambda response: _to_sharegpt_turn(Message("assistant", response.text)), "last", "kto_tag"
+    )
+    turns = [*map(_to_sharegpt_turn, _require_turns(example))]
     if "last" in row:
         turns.append(row.pop("last"))
     return {"conversations": turns} | row
 
 
-def alpaca(example: Example) -> dict[str, Any]:
+def to_alpaca_row(example: Example) -> dict[str, Any]:
     """Convert to Alpaca: chosen and rejected, or output and LLaMA-Factory's `kto_tag`.
 
     The last user turn is the instruction.
     """
-    system, users, replies = _exchanges(example, "Alpaca", system=True)
+    system, users, replies = _split_exchanges(example, "Alpaca", system=True)
     history = [list(turns) for turns in zip(users, replies)]
     prompt: dict[str, Any] = {"instruction": users[-1], "input": ""}
     if system:
         prompt["system"] = system
     if history:
         prompt["history"] = history
-    return prompt | _answers(example, lambda response: response.text, "output", "kto_tag")
+    return prompt | _response_columns(example, lambda response: response.text, "output", "kto_tag")
 
 
 _HH = {"user": "Human", "assistant": "Assistant"}
 
 
-def _transcript(turns: Sequence[Message]) -> str:
+def _to_hh_transcript(turns: Sequence[Message]) -> str:
     if any(turn.role not in _HH for turn in turns):
         raise Inexpressible("with a system or tool turn, which HH transcripts do not have")
     return "".join(f"\n\n{_HH[turn.role]}: {turn.content}" for turn in turns)
 
 
-def hh(example: Example) -> dict[str, Any]:
+def to_hh_row(example: Example) -> dict[str, Any]:
     """Convert to Anthropic HH transcripts."""
-    return _answers(
+    return _response_columns(
         example,
-        lambda response: _transcript((*_turns(example), Message("assistant", response.text))),
+        lambda response: _to_hh_transcript((*_require_turns(example), Message("assistant", response.text))),
         "chosen",
         "label",
     )
 
 
-def kwise(example: Example) -> dict[str, Any]:
+def to_kwise_row(example: Example) -> dict[str, Any]:
     """Convert to RRHF and KnowPAT: K responses with scores. The prompt is a string, or an HH transcript for turns."""
     scores = [response.score for response in example.responses]
     if not all(isinstance(score, (int, float)) for score in scores):
         raise Inexpressible("without one score for every response")
     texts = [response.text for response in example.responses]
     if isinstance(example.prompt, str):
-        return {"prompt": example.prompt, "responses": texts, "scores": scores} | _facts(example)
+        return {"prompt": example.prompt, "responses": texts, "scores": scores} | _metadata_columns(example)
     # readers remove one space after the marker "Assistant:"
     texts = [f" {text}" if text.startswith(" ") else text for text in texts]
-    query = _transcript(example.prompt) + "\n\nAssistant:"
-    return {"query": query, "responses": texts, "scores": scores} | _facts(example)
+    query = _to_hh_transcript(example.prompt) + "\n\nAssistant:"
+    return {"query": query, "responses": texts, "scores": scores} | _metadata_columns(example)
 
 
 # --- records to a file ------------------------------------------------------------------------------------------------
@@ -191,7 +199,7 @@ _BARE = Response("")
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class WriteReport:
     """The result of `write`: counts of rows, of their records, of records left out by reason, and of lost fields."""
 
     path: str
@@ -213,7 +221,7 @@ class Written:
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class TargetFormat:
     """An output format: a function that makes a row, and its input (whole records, pairs, or also single responses).
 
     Formats that are not `plain` have no plain-string prompts: these become one user turn.
@@ -225,20 +233,20 @@ class Target:
 
 
 TARGETS = {
-    "preftune": Target(own_row, "records", plain=True),
-    "trl": Target(trl, plain=True),
-    "trl-messages": Target(trl),
-    "paddlenlp": Target(paddlenlp),
-    "sharegpt": Target(sharegpt),
-    "alpaca": Target(alpaca),
-    "hh": Target(hh, "pairs"),
-    "kwise": Target(kwise, "records"),
+    "preftune": TargetFormat(to_native_row, "records", plain=True),
+    "trl": TargetFormat(to_trl_row, plain=True),
+    "trl-messages": TargetFormat(to_trl_row),
+    "paddlenlp": TargetFormat(to_paddlenlp_row),
+    "sharegpt": TargetFormat(to_sharegpt_row),
+    "alpaca": TargetFormat(to_alpaca_row),
+    "hh": TargetFormat(to_hh_row, "pairs"),
+    "kwise": TargetFormat(to_kwise_row, "records"),
 }
 
 
 def write(
     examples: Iterable[Example], path: str | Path, format: str = "preftune", *, unpaired: bool = False
-) -> Written:
+) -> WriteReport:
     """Write records to `path` (.jsonl, .json, either with .gz) as rows of `format`, a key of TARGETS.
 
     Pairwise formats get a row for every pair without a tie: K(K-1)/2 for K ranked responses, also if these are scored
@@ -252,12 +260,12 @@ def write(
         raise UserError(
             t("{format} has no rows with single responses", format), where="--unpaired", fix="Choose another format"
         )
-    out = writable(path)
+    out = require_writable_path(path)
     examples = list(examples)
     grouped = None
     if not unpaired and format != "preftune":
         grouped = group_scored_rows(examples)
-    notices = [about_joined(examples, grouped)] if grouped else []
+    notices = [describe_merge(examples, grouped)] if grouped else []
     # readers compute these ids again
     records = [
         replace(example, id="") if example.id == record_id(example) else example for example in grouped or examples
@@ -271,14 +279,14 @@ def write(
             t("nothing can be written as {format}: {why}", format, why), where=str(path), fix="Choose another format"
         )
     if format != "preftune":
-        rows = _same_columns(rows)
-    _save(rows, out)
-    return Written(
+        rows = _with_same_columns(rows)
+    _save_rows(rows, out)
+    return WriteReport(
         str(path), format, len(rows), job.examples, dict(job.left_out), dict(+job.lost), (*notices, *job.notices())
     )
 
 
-def writable(path: str | Path) -> Path:
+def require_writable_path(path: str | Path) -> Path:
     """Return the path, if `write` supports its ending. Raises UserError."""
     out = Path(path)
     if not out.name.lower().endswith(_ENDINGS):
@@ -289,7 +297,7 @@ def writable(path: str | Path) -> Path:
 class _Conversion:
     """The conversion of all records to one format, with counts of what was left out or lost."""
 
-    def __init__(self, format: str, target: Target, records: Sequence[Example], unpaired: bool) -> None:
+    def __init__(self, format: str, target: TargetFormat, records: Sequence[Example], unpaired: bool) -> None:
         self.format = format
         self.target = target
         self.left_out: Counter[str] = Counter()
@@ -345,9 +353,9 @@ class _Conversion:
             self.left_out[t("with a lower score than another response to the same prompt")] += 1
             return []
         if self.pairs:
-            parts = _pairs(record)
+            parts = _split_into_pairs(record)
         else:
-            parts = _singles(record, self.labelled)
+            parts = _split_into_singles(record, self.labelled)
         if not parts:
             self.unpaired_labels += sum(response.label is not None for response in record.responses)
             self.left_out[
@@ -372,11 +380,11 @@ class _Conversion:
         """Return the row, if reading it gives the same prompt and responses."""
         images: tuple[str, ...] = ()
         if self.format != "preftune":
-            part = _without(part, FACTS)
-            images = images_in(part.prompt)
+            part = _without_turn_extra(part, RETRIEVAL_KEY)
+            images = list_prompt_images(part.prompt)
         try:
             if images:
-                row = self.target.row(_without(part, IMAGES)) | {"images": list(images)}
+                row = self.target.row(_without_turn_extra(part, IMAGES)) | {"images": list(images)}
             else:
                 row = self.target.row(part)
             json.dumps(row, allow_nan=False)
@@ -390,15 +398,15 @@ class _Conversion:
         if self.format == "preftune":
             form = FORMATS["preftune"]
         else:
-            form = recognise([row], "a written row")
+            form = detect_format([row], "a written row")
         back = form.record(row, part.where)
-        if isinstance(back, Dropped):
+        if isinstance(back, DroppedRow):
             self.left_out[t("that could not be read back ({reason})", back.reason)] += 1
             return None
         if back.prompt != part.prompt or _response_contents(back) != _response_contents(part):
             self.left_out["whose text would change"] += 1
             return None
-        self.lost.update(_differences(part, back))
+        self.lost.update(_find_lost_fields(part, back))
         return row
 
 
@@ -406,7 +414,7 @@ def _response_contents(example: Example) -> list[tuple[str, Any]]:
     return [(response.text, response.extra) for response in example.responses]
 
 
-def _without(part: Example, name: str) -> Example:
+def _without_turn_extra(part: Example, name: str) -> Example:
     """Remove a key from the `extra` of all turns.
 
     Images have a separate column; other tools have no retrieval sources.
@@ -420,7 +428,7 @@ def _without(part: Example, name: str) -> Example:
     return replace(part, prompt=tuple(turns))
 
 
-def _pairs(record: Example) -> list[Example]:
+def _split_into_pairs(record: Example) -> list[Example]:
     """Return one record for each (better, worse) pair, with the comparisons of these two responses."""
     parts = []
     for better, worse in strict_pairs(record):
@@ -437,13 +445,13 @@ def _pairs(record: Example) -> list[Example]:
     return parts
 
 
-def _singles(record: Example, labelled: bool) -> list[Example]:
+def _split_into_singles(record: Example, labelled: bool) -> list[Example]:
     if labelled:
         return [replace(record, responses=(response,)) for response in record.responses if response.label is not None]
     return [record] if len(record.responses) == 1 else []
 
 
-def _differences(part: Example, back: Example) -> set[str]:
+def _find_lost_fields(part: Example, back: Example) -> set[str]:
     """Return the names of the fields that are lost when the row is read back."""
     lost = {name for name in _FIELDS if getattr(part, name) and getattr(back, name) != getattr(part, name)}
     for before, after in zip(part.responses, back.responses):
@@ -455,13 +463,13 @@ def _differences(part: Example, back: Example) -> set[str]:
     return lost
 
 
-def _same_columns(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _with_same_columns(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """Give all rows the same columns, null if missing: readers such as `datasets` need one schema."""
     columns = dict.fromkeys(name for row in rows for name in row)
     return [{name: row.get(name) for name in columns} for row in rows]
 
 
-def _save(rows: Sequence[dict[str, Any]], out: Path) -> None:
+def _save_rows(rows: Sequence[dict[str, Any]], out: Path) -> None:
     lines = [json.dumps(row, ensure_ascii=False, allow_nan=False) for row in rows]
     if out.name.lower().removesuffix(".gz").endswith(".json"):
         text = "[\n" + ",\n".join(lines) + "\n]\n"
@@ -470,6 +478,6 @@ def _save(rows: Sequence[dict[str, Any]], out: Path) -> None:
     data = text.encode("utf-8")
     if out.name.lower().endswith(".gz"):
         data = gzip.compress(data, mtime=0)
-    with explained("writing the records", out):
+    with explain_io_errors("writing the records", out):
         out.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(out, data)
+        write_atomically(out, data)

@@ -17,16 +17,16 @@ import torch
 from torch import Tensor
 
 from preftune.data.packing.images import BatchImages
-from preftune.data.packing.reduction import Reduction, Totals, by_token
+from preftune.data.packing.reduction import Reduction, StepTotals, by_token
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.runs.device import exact_device
+from preftune.runs.device import float64_device as exact_device
 from preftune.runs.sequence import SequenceGroup
 
-LEAST_SHARED = 8
+MIN_SHARED_PREFIX = 8
 """Minimum length in tokens of a shared prefix. Sharing a shorter one costs more time than it saves."""
 
 
-def on_device(values: np.ndarray | Tensor, device: torch.device) -> Tensor:
+def move_to_device(values: np.ndarray | Tensor, device: torch.device) -> Tensor:
     """Move values to a device without synchronising. CUDA copies may block unless the memory is pinned."""
     tensor = torch.as_tensor(values)
     if device.type == "cuda" and tensor.device.type == "cpu":
@@ -35,7 +35,7 @@ def on_device(values: np.ndarray | Tensor, device: torch.device) -> Tensor:
 
 
 @dataclass(frozen=True)
-class Layout:
+class PackedLayout:
     """The layout of the packed row: for each record, its full prompt length and its response lengths.
 
     All prompts share their first `shared` tokens. These are stored once at the start of the row, followed by the rest
@@ -61,9 +61,9 @@ class Layout:
         return self.shared + sum(self.own)
 
     @property
-    def apart(self) -> Layout:
+    def apart(self) -> PackedLayout:
         """The same records with nothing shared."""
-        return Layout(self.records)
+        return PackedLayout(self.records)
 
     def spread(self, x: Tensor, dim: int = 0) -> Tensor:
         """Expand per-token values of the row by repeating those of the shared prefix for every record."""
@@ -112,7 +112,7 @@ class Batch:
     """[T] packed tokens."""
     position_ids: Tensor
     """[T] a response token's position continues its prompt's."""
-    layout: Layout
+    layout: PackedLayout
     predict: Tensor
     """[M] index in the row of the hidden state that predicts each token of the loss."""
     targets: Tensor
@@ -197,7 +197,7 @@ class Batch:
         for prompt, sizes in self.layout.records:
             records.append((prompt, tuple(size - 1 for size in sizes)))
         layout = replace(self.layout, records=tuple(records))
-        kept = on_device(np.delete(np.arange(self.tokens), self.layout.last), self.input_ids.device)
+        kept = move_to_device(np.delete(np.arange(self.tokens), self.layout.last), self.input_ids.device)
         ids = self.input_ids[kept]
         positions = self.position_ids[kept]
         predict = self.predict - torch.searchsorted(self.last, self.predict)  # shift by the tokens removed before it
@@ -218,11 +218,11 @@ class Batch:
         moved: dict[str, Any] = {}
         for name, value in vars(self).items():
             if isinstance(value, Tensor):
-                moved[name] = on_device(value, float64_device if value.dtype == torch.float64 else device)
+                moved[name] = move_to_device(value, float64_device if value.dtype == torch.float64 else device)
         moved["teacher"] = self.teacher and self.teacher.to(device)
         moved["images"] = self.images and self.images.to(device)
-        token_values = {name: on_device(values, device) for name, values in self.token_values.items()}
-        numbers = {name: on_device(values, device) for name, values in self.numbers.items()}
+        token_values = {name: move_to_device(values, device) for name, values in self.token_values.items()}
+        numbers = {name: move_to_device(values, device) for name, values in self.numbers.items()}
         return replace(self, token_values=token_values, numbers=numbers, **moved)
 
     @property
@@ -249,20 +249,22 @@ class Batch:
 
 
 def collate(
-    tokenized: Sequence[TokenizedRecord], totals: Totals | None = None, reduction: Reduction = by_token
+    tokenized: Sequence[TokenizedRecord], totals: StepTotals | None = None, reduction: Reduction = by_token
 ) -> Batch:
     """Pack records into one row.
 
     `totals` are the counts of the whole optimizer step, so that gradient accumulation is exact. By default this batch
     is the whole step.
     """
-    totals = totals or Totals.of(tokenized)
+    totals = totals or StepTotals.of(tokenized)
     width = max(len(record.responses) for record in tokenized)
-    shared = common_prefix([record.opening for record in tokenized])
-    layout = Layout(tuple((len(record.prompt), tuple(map(len, record.responses))) for record in tokenized), shared)
+    shared = shared_prefix_length([record.opening for record in tokenized])
+    layout = PackedLayout(
+        tuple((len(record.prompt), tuple(map(len, record.responses))) for record in tokenized), shared
+    )
     teacher = None
     if any(record.teacher_prompt is not None for record in tokenized):
-        teacher = collate(list(map(_as_taught, tokenized)))
+        teacher = collate(list(map(_with_teacher_prompt, tokenized)))
     return Batch(
         layout=layout,
         **_pack_tokens(tokenized, shared, width),
@@ -318,7 +320,7 @@ def _pack_tokens(tokenized: Sequence[TokenizedRecord], shared: int, width: int) 
     }
 
 
-def _stack_targets(tokenized: Sequence[TokenizedRecord], width: int, totals: Totals) -> dict[str, Any]:
+def _stack_targets(tokenized: Sequence[TokenizedRecord], width: int, totals: StepTotals) -> dict[str, Any]:
     """Return the `Batch` fields with per-response annotations and weights, padded to [G, N, ...]."""
     grid = (len(tokenized), width)
     scores = np.full(grid, np.nan)
@@ -384,7 +386,7 @@ def _optional_float32(values: np.ndarray | None) -> Tensor | None:
     return None if values is None else torch.from_numpy(values).float()
 
 
-def _as_taught(record: TokenizedRecord) -> TokenizedRecord:
+def _with_teacher_prompt(record: TokenizedRecord) -> TokenizedRecord:
     """Return the record with the teacher's prompt in place of the student's."""
     if record.teacher_prompt is None:
         prompt = record.prompt
@@ -393,28 +395,28 @@ def _as_taught(record: TokenizedRecord) -> TokenizedRecord:
     return replace(record, prompt=prompt, teacher_prompt=None, token_values={})
 
 
-def common_prefix(prompts: Sequence[np.ndarray]) -> int:
+def shared_prefix_length(prompts: Sequence[np.ndarray]) -> int:
     """Return the length of the prefix to store once: shorter than every prompt, and 0 if too short to be worth it."""
     if len(prompts) < 2:
         return 0
     first = prompts[0]
     length = min(map(len, prompts)) - 1
     for prompt in prompts[1:]:
-        if length < LEAST_SHARED:
+        if length < MIN_SHARED_PREFIX:
             return 0
         differs = np.flatnonzero(first[:length] != prompt[:length])
         if len(differs):
             length = int(differs[0])
-    return length if length >= LEAST_SHARED else 0
+    return length if length >= MIN_SHARED_PREFIX else 0
 
 
-def microbatches(tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: int) -> list[list[int]]:
+def plan_microbatches(tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: int) -> list[list[int]]:
     """Bin-pack records into micro-batches under a token budget, and return the record indices of each.
 
     Uses first-fit decreasing, so a step that does not fit in memory fails on its first micro-batch. A record longer
     than the budget gets a micro-batch to itself. A prefix that all records share counts once per micro-batch.
     """
-    shared = common_prefix([record.opening for record in tokenized])
+    shared = shared_prefix_length([record.opening for record in tokenized])
     sizes = [record.tokens - shared for record in tokenized]
     bins: list[list[int]] = []
     leaves = 1 << len(sizes).bit_length()
@@ -437,7 +439,7 @@ def microbatches(tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: in
     return bins
 
 
-def process_microbatches(
+def plan_rank_microbatches(
     tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: int, processes: int, rank: int
 ) -> list[tuple[list[int], bool]]:
     """Return the micro-batches of one data-parallel rank, each with a flag for whether it is idle.
@@ -446,15 +448,15 @@ def process_microbatches(
     padded with idle micro-batches, which hold the shortest record and must not affect the loss.
     """
     if processes == 1 or not tokenized:
-        return [(part, False) for part in microbatches(tokenized, tokens_per_microbatch)]
-    shared = common_prefix([record.opening for record in tokenized])
+        return [(part, False) for part in plan_microbatches(tokenized, tokens_per_microbatch)]
+    shared = shared_prefix_length([record.opening for record in tokenized])
 
     def count_tokens(part: Sequence[int]) -> int:
         return shared + sum(tokenized[i].tokens - shared for i in part)
 
     fair_share = -(-sum(record.tokens - shared for record in tokenized) // processes) + shared
     longest = max(record.tokens for record in tokenized)
-    bins = microbatches(tokenized, min(tokens_per_microbatch, max(fair_share, longest)))
+    bins = plan_microbatches(tokenized, min(tokens_per_microbatch, max(fair_share, longest)))
     by_rank: list[list[list[int]]] = [[] for _ in range(processes)]
     loads = [0] * processes
     for part in sorted(bins, key=count_tokens, reverse=True):

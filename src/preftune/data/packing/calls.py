@@ -8,26 +8,26 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from preftune.data.packing.template import Refused, Template, Tools
+from preftune.data.packing.template import ChatTemplate, ChatTemplateError, Tools
 from preftune.data.records import Message, Response
 from preftune.errors import UserError
 
 _FUNCTION = re.compile(r"(?:<tool_call>\s*)?<function=([^>\s]+)>(.*?)</function>", re.DOTALL)
 _PARAMETER = re.compile(r"<parameter=([^>\s]+)>\n?(.*?)\n?</parameter>", re.DOTALL)
-_BEGINS = re.compile(r"\s*[<\[{]")
-_OPENING = re.compile(r"(?:<tool_call>|<\|python_tag\|>|\[TOOL_CALLS\])?\s*\[?\s*\Z")
+_POSSIBLE_CALL_START = re.compile(r"\s*[<\[{]")
+_CALL_OPENING = re.compile(r"(?:<tool_call>|<\|python_tag\|>|\[TOOL_CALLS\])?\s*\[?\s*\Z")
 _JSON = json.JSONDecoder()
 
 
 @dataclass(frozen=True)
-class Call:
+class ParsedToolCall:
     """A call of the tool `name`."""
 
     name: str
     arguments: dict[str, Any]
 
 
-def calls_in(text: str, tools: Tools = ()) -> tuple[str, list[Call]]:
+def parse_tool_calls(text: str, tools: Tools = ()) -> tuple[str, list[ParsedToolCall]]:
     """Return the text before the first tool call, and all calls. Reasoning is removed.
 
     Two formats are parsed: JSON with `name` and `arguments` (Qwen, SmolLM3, Mistral) or `parameters` (Llama), and
@@ -35,44 +35,47 @@ def calls_in(text: str, tools: Tools = ()) -> tuple[str, list[Call]]:
     """
     answer = text.rpartition("</think>")[2]
     if matches := list(_FUNCTION.finditer(answer)):
-        calls = [Call(match[1], _typed(_PARAMETER.findall(match[2]), match[1], tools)) for match in matches]
+        calls = [
+            ParsedToolCall(match[1], _convert_arguments(_PARAMETER.findall(match[2]), match[1], tools))
+            for match in matches
+        ]
         return answer[: matches[0].start()].strip(), calls
     calls = []
     first_call_start = 0
     start = answer.find("{")
     while start >= 0:
-        call, end = _json_call(answer, start)
+        call, end = _parse_json_call(answer, start)
         if call is not None:
             if not calls:
                 first_call_start = start
             calls.append(call)
         start = answer.find("{", end)
     if calls:
-        answer = _OPENING.sub("", answer[:first_call_start])
+        answer = _CALL_OPENING.sub("", answer[:first_call_start])
     return answer.strip(), calls
 
 
-def before_calls(text: str) -> str:
+def text_before_tool_calls(text: str) -> str:
     """Return the prefix of a partial response that cannot be part of a tool call."""
-    return _BEGINS.split(text, maxsplit=1)[0].rstrip()
+    return _POSSIBLE_CALL_START.split(text, maxsplit=1)[0].rstrip()
 
 
-def require_readable_calls(template: Template, tools: Tools) -> None:
+def require_parsable_tool_calls(template: ChatTemplate, tools: Tools) -> None:
     """Raise `UserError` unless the chat template renders tools, and calls in a format that can be parsed."""
     question = [Message("user", "Hi")]
-    call = Call("preftune0call", {"preftune0name": "preftune0value"})
+    call = ParsedToolCall("preftune0call", {"preftune0name": "preftune0value"})
     probe = {"type": "function", "function": {"name": call.name, "arguments": call.arguments}, "id": "preftune0"}
     try:
         prompt = template.prompt(question, tools)
         written = template.response(prompt, question, tools, Response("", extra={"tool_calls": [probe]}))
-    except Refused as refused:
+    except ChatTemplateError as refused:
         fix = "Use a model that was trained with tools."
         raise UserError("the model's chat template has no tools", where="tools", fix=fix) from refused
-    if calls_in(written, tools)[1] != [call]:
+    if parse_tool_calls(written, tools)[1] != [call]:
         raise UserError("this model writes tool calls in a form that is not known here", where="tools")
 
 
-def _json_call(text: str, start: int) -> tuple[Call | None, int]:
+def _parse_json_call(text: str, start: int) -> tuple[ParsedToolCall | None, int]:
     """Return the call whose JSON begins at `start`, if any, and the position from which to search for the next."""
     try:
         value, end = _JSON.raw_decode(text, start)
@@ -80,13 +83,13 @@ def _json_call(text: str, start: int) -> tuple[Call | None, int]:
         return None, start + 1
     arguments = value.get("arguments", value.get("parameters"))
     if isinstance(arguments, str):
-        arguments = _or_text(arguments)
+        arguments = _parse_json_or_text(arguments)
     if not isinstance(value.get("name"), str) or not isinstance(arguments, dict):
         return None, start + 1
-    return Call(value["name"], arguments), end
+    return ParsedToolCall(value["name"], arguments), end
 
 
-def _typed(pairs: Sequence[tuple[str, str]], name: str, tools: Tools) -> dict[str, Any]:
+def _convert_arguments(pairs: Sequence[tuple[str, str]], name: str, tools: Tools) -> dict[str, Any]:
     """Convert textual arguments by the tool's schema: everything but strings is parsed as JSON."""
     properties: dict[str, Any] = {}
     for function in [tool.get("function", tool) for tool in tools]:
@@ -96,11 +99,11 @@ def _typed(pairs: Sequence[tuple[str, str]], name: str, tools: Tools) -> dict[st
     arguments = {}
     for key, value in pairs:
         is_string = properties.get(key, {}).get("type") == "string"
-        arguments[key] = value if is_string else _or_text(value)
+        arguments[key] = value if is_string else _parse_json_or_text(value)
     return arguments
 
 
-def _or_text(value: str) -> Any:
+def _parse_json_or_text(value: str) -> Any:
     """Parse JSON, or return the text unchanged if it is invalid."""
     try:
         return json.loads(value)

@@ -26,34 +26,49 @@ from typing import Any, Literal
 import numpy as np
 
 from preftune.config.choices import OnError, SystemTurns
-from preftune.data.dataset import SKIP, Dataset, Dropped, may_drop
-from preftune.data.formats.turns import images_in
-from preftune.data.images import BrokenImage
+from preftune.data.dataset import SKIP_HINT, Dataset, DroppedRow, may_drop_rows
+from preftune.data.formats.turns import list_prompt_images
+from preftune.data.images import BrokenImageError
 from preftune.data.packing import thoughts
 from preftune.data.packing.control import ControlTokens
 from preftune.data.packing.images import ImageReader, PromptImages, PromptTokens
-from preftune.data.packing.steps import step_labels
-from preftune.data.packing.template import ENDING, PLAIN, TEXT, Refused, Template, Tools, writes_parts_alone
-from preftune.data.packing.tokenized_record import TokenizedRecord, join_turns, judgements, without_equal
-from preftune.data.reasons import REFUSED, meaning
+from preftune.data.packing.steps import align_step_labels
+from preftune.data.packing.template import (
+    COMPLETION_TEMPLATE,
+    END_AT_ANSWER_WRAPPER,
+    PLAIN_CHAT_TEMPLATE,
+    ChatTemplate,
+    ChatTemplateError,
+    Tools,
+    requires_content_parts,
+)
+from preftune.data.packing.tokenized_record import (
+    TokenizedRecord,
+    build_annotation_fields,
+    join_turns,
+    tie_identical_responses,
+)
+from preftune.data.reasons import TEMPLATE_REFUSED, get_reason_meaning
 from preftune.data.records import Example, Message, Response
-from preftune.data.tables.values import PICTURE_FILE
+from preftune.data.tables.values import IMAGE_FILE_NAME
 from preftune.errors import UserError
 from preftune.language import listed, t
-from preftune.runs.card import is_ours
+from preftune.runs.card import is_trained_by_preftune
 from preftune.runs.manifest import read_manifest
-from preftune.text import whole_letters
+from preftune.text import strip_partial_character
 
 log = logging.getLogger(__name__)
 
-_QUESTION, _ANSWER = "preftune0question", "preftune0answer"
-_FORMATTED = re.compile(r"\bassistant:\s*\Z|(?:\A|\n)### response:\s*\Z", re.IGNORECASE)
-_HTML = {"<s>", "</s>"}  # control tokens of some models, but also ordinary HTML
-PLACES = 5
+_PROBE_QUESTION, _PROBE_ANSWER = "preftune0question", "preftune0answer"
+_FORMATTED_PROMPT_END = re.compile(r"\bassistant:\s*\Z|(?:\A|\n)### response:\s*\Z", re.IGNORECASE)
+_HTML_LIKE_TOKENS = {"<s>", "</s>"}  # control tokens of some models, but also ordinary HTML
+MAX_DETAILED_REJECTIONS = 5
 """Number of rejected records that are reported with the offending turn."""
-PROMPT_END = 16
+DECODE_CONTEXT_TOKENS = 16
 """Number of trailing prompt tokens that are decoded with a continuation, to keep its leading space."""
-_SETTING = "plain_prompts"  # in tokenizer_config.json, so that a trained model reads prompts as in its training
+_PLAIN_PROMPTS_KEY = (
+    "plain_prompts"  # in tokenizer_config.json, so that a trained model reads prompts as in its training
+)
 
 
 @dataclass
@@ -112,13 +127,13 @@ class ChatTokenizer:
         # Some models don't mark the tokens that open a turn as special. Only the first token of the generation prompt
         # is taken, because <think> may follow, and responses contain that too.
         control = special | {*before, *between[:1]} | (self.turn_ends & added.keys())
-        control -= {index for index in control if thoughts.is_tag(added[index].content)}
+        control -= {index for index in control if thoughts.is_reasoning_tag(added[index].content)}
         self._control = ControlTokens(tokenizer, (added[index].content for index in control))
-        self.template = Template(tokenizer, self._control.hide)
+        self.template = ChatTemplate(tokenizer, self._control.hide)
         if system == "join":
             self.join_system()
         self._ends = [added[index].content for index in self.turn_ends & added.keys()]
-        self.template_tokens = {added[index].content for index in control & {*before, *between}} - _HTML
+        self.template_tokens = {added[index].content for index in control & {*before, *between}} - _HTML_LIKE_TOKENS
         ends = "|".join(re.escape(added[index].content) for index in self.turn_ends & control)
         self._last_ends = re.compile(rf"(?:(?:{ends})\s*)+\Z")
         self._next_turn = re.compile(rf"(?:{ends})\s*(?:{'|'.join(map(re.escape, self._control.tokens))})")
@@ -131,34 +146,34 @@ class ChatTokenizer:
     def _read_template(self) -> tuple[str, str, str, str]:
         """Probe the current chat template, and return the text that it writes around a question and an answer."""
         template = self.tokenizer.chat_template
-        self.has_template = bool(template) and not str(template).endswith(TEXT)
-        around = self._around_turns()
+        self.has_template = bool(template) and not str(template).endswith(COMPLETION_TEMPLATE)
+        around = self._probe_turn_delimiters()
         self._cue = around[1].strip()
         self._lead = around[3]
         return around
 
-    def _around_turns(self) -> tuple[str, str, str, str]:
+    def _probe_turn_delimiters(self) -> tuple[str, str, str, str]:
         """Return the template's text before a question, between it and the answer, and after the answer.
 
         The fourth item is the white space that the template puts between the generation prompt and the answer.
         """
-        question: dict[str, Any] = {"role": "user", "content": _QUESTION}
-        answer: dict[str, Any] = {"role": "assistant", "content": _ANSWER}
-        if writes_parts_alone(self.tokenizer):
-            question["content"] = [{"type": "text", "text": _QUESTION}]
-            answer["content"] = [{"type": "text", "text": _ANSWER}]
-        options = {"chat_template": None if self.tokenizer.chat_template else PLAIN, "tokenize": False}
+        question: dict[str, Any] = {"role": "user", "content": _PROBE_QUESTION}
+        answer: dict[str, Any] = {"role": "assistant", "content": _PROBE_ANSWER}
+        if requires_content_parts(self.tokenizer):
+            question["content"] = [{"type": "text", "text": _PROBE_QUESTION}]
+            answer["content"] = [{"type": "text", "text": _PROBE_ANSWER}]
+        options = {"chat_template": None if self.tokenizer.chat_template else PLAIN_CHAT_TEMPLATE, "tokenize": False}
         try:
             text = self.tokenizer.apply_chat_template([question, answer], **options)
             prompt = self.tokenizer.apply_chat_template([question], add_generation_prompt=True, **options)
         except Exception as error:
             what = t("the chat template failed on a plain user/assistant exchange: {error}", error)
             raise UserError(what, where="chat_template") from error
-        before, _, rest = text.partition(_QUESTION)
-        between, answered, after = rest.partition(_ANSWER)
+        before, _, rest = text.partition(_PROBE_QUESTION)
+        between, answered, after = rest.partition(_PROBE_ANSWER)
         if not answered:
             return before, between, "", ""
-        space = between.removeprefix(prompt.partition(_QUESTION)[2])
+        space = between.removeprefix(prompt.partition(_PROBE_QUESTION)[2])
         return before, between, after, space if space.isspace() else ""
 
     def _turn_end(self, written: Sequence[int]) -> int:
@@ -177,7 +192,7 @@ class ChatTokenizer:
         """Return whether a string is already formatted: it has template control tokens or ends with "Assistant:"."""
         if self._cue and prompt.rstrip().endswith(self._cue):
             return True
-        return any(token in prompt for token in self.template_tokens) or bool(_FORMATTED.search(prompt))
+        return any(token in prompt for token in self.template_tokens) or bool(_FORMATTED_PROMPT_END.search(prompt))
 
     def as_turns(self, prompt: str | Sequence[Message]) -> str | Sequence[Message]:
         """Wrap a plain string that needs the chat template in a user turn. Return any other prompt unchanged."""
@@ -187,7 +202,7 @@ class ChatTokenizer:
             return (Message("user", prompt),)
         return prompt
 
-    def about_prompts(self, examples: Sequence[Example]) -> list[str]:
+    def describe_prompt_handling(self, examples: Sequence[Example]) -> list[str]:
         """Return notices about how the chat template treats these records' plain prompts and system turns."""
         if not self.has_template:
             return []
@@ -224,11 +239,11 @@ class ChatTokenizer:
     @property
     def keeps_plain_prompts(self) -> bool:
         """Whether plain-text prompts are used verbatim. The setting is saved with the model."""
-        return bool(self.tokenizer.init_kwargs.get(_SETTING) == "none")
+        return bool(self.tokenizer.init_kwargs.get(_PLAIN_PROMPTS_KEY) == "none")
 
     def keep_plain_prompts(self) -> None:
         """Use plain-text prompts verbatim from now on."""
-        self.tokenizer.init_kwargs[_SETTING] = "none"
+        self.tokenizer.init_kwargs[_PLAIN_PROMPTS_KEY] = "none"
 
     def learn_template(self, examples: Sequence[Example]) -> list[str]:
         """Give a model without a chat template one that suits these records, and return a notice about it.
@@ -239,11 +254,11 @@ class ChatTokenizer:
         if self.has_template:
             return []
         texts = [example for example in examples if isinstance(example.prompt, str)]
-        if texts and self._go_on(texts):
+        if texts and self._responses_continue_prompts(texts):
             self.keep_plain_prompts()
         is_completion = self.keeps_plain_prompts and len(texts) == len(examples)
         bos = "{{ bos_token }}" if self._adds_bos else ""
-        self.tokenizer.chat_template = bos + (TEXT if is_completion else PLAIN)
+        self.tokenizer.chat_template = bos + (COMPLETION_TEMPLATE if is_completion else PLAIN_CHAT_TEMPLATE)
         self._read_template()
         if is_completion:
             text = (
@@ -257,7 +272,7 @@ class ChatTokenizer:
         )
         return [t(text)]
 
-    def _go_on(self, examples: Sequence[Example]) -> bool:
+    def _responses_continue_prompts(self, examples: Sequence[Example]) -> bool:
         """Return whether most responses continue their prompt's text after a space or colon. True without responses."""
         total = continuing = 0
         for example in examples:
@@ -272,8 +287,8 @@ class ChatTokenizer:
 
     def _render(self, prompt: str | Sequence[Message], tools: Tools) -> str:
         """Render the prompt up to its response, with control tokens in messages escaped and one token per image."""
-        if images_in(prompt) and self.images is None:
-            raise Refused("there are images, and this model reads text alone", "Use a vision-language model.")
+        if list_prompt_images(prompt) and self.images is None:
+            raise ChatTemplateError("there are images, and this model reads text alone", "Use a vision-language model.")
         if isinstance(prompt, str):
             return prompt
         return self.template.prompt(prompt, tools)
@@ -288,16 +303,16 @@ class ChatTokenizer:
             return [start, *rest]
         return rest
 
-    def end_with_answer(self, tokenizer: Any) -> None:
+    def patch_template_for_scoring(self, tokenizer: Any) -> None:
         """Patch the chat template of `tokenizer`, a copy of this one, to render from BOS to the last end-of-turn token.
 
         Other programs add no BOS to a template's output, and read a reward model's score at the last token.
         """
         if not tokenizer.chat_template:
-            tokenizer.chat_template = PLAIN
-            tokenizer.init_kwargs[_SETTING] = "none"
-        after = self._around_turns()[2]
-        question = self.template.content(Message("user", _QUESTION))
+            tokenizer.chat_template = PLAIN_CHAT_TEMPLATE
+            tokenizer.init_kwargs[_PLAIN_PROMPTS_KEY] = "none"
+        after = self._probe_turn_delimiters()[2]
+        question = self.template.content(Message("user", _PROBE_QUESTION))
         written = tokenizer.apply_chat_template([{"role": "user", "content": question}], tokenize=False)
         end = str(tokenizer.convert_ids_to_tokens(self.turn_end))
         bos = ""
@@ -312,7 +327,7 @@ class ChatTokenizer:
             answered = f"whole ~ {word}"
 
         def wrap(template: str) -> str:
-            return ENDING.format(template=bos + template.removesuffix("\n"), answered=answered)
+            return END_AT_ANSWER_WRAPPER.format(template=bos + template.removesuffix("\n"), answered=answered)
 
         current = tokenizer.chat_template
         if isinstance(current, dict):
@@ -320,9 +335,9 @@ class ChatTokenizer:
         else:
             tokenizer.chat_template = wrap(current)
 
-    def _with_images(self, text: str, prompt: str | Sequence[Message]) -> tuple[str, PromptImages | None]:
+    def _expand_images(self, text: str, prompt: str | Sequence[Message]) -> tuple[str, PromptImages | None]:
         """Expand the image tokens of a rendered prompt, and also return its images. Raises `UserError` if broken."""
-        files = images_in(prompt)
+        files = list_prompt_images(prompt)
         if isinstance(prompt, str) or not files:
             return text, None
         assert self.images is not None
@@ -331,14 +346,14 @@ class ChatTokenizer:
     def encode_prompt(self, prompt: str | Sequence[Message], tools: Tools = ()) -> PromptTokens:
         """Tokenize a prompt for sampling and training. Raises `UserError` if the chat template rejects it."""
         try:
-            text, images = self._with_images(self._render(self.as_turns(prompt), tools), prompt)
-        except Refused as refused:
+            text, images = self._expand_images(self._render(self.as_turns(prompt), tools), prompt)
+        except ChatTemplateError as refused:
             raise self.template.error(refused) from None
         return PromptTokens(self.encode_text(text), images)
 
     def encode_text(self, text: str) -> list[int]:
         """Tokenize a text for the model to continue, without a chat template."""
-        return self._known(self._with_bos(self._control.encode(text)))
+        return self._check_vocabulary(self._with_bos(self._control.encode(text)))
 
     def encode_between(self, turns: Sequence[Message]) -> list[int]:
         """Tokenize the turns between a sampled answer's end-of-turn token and the start of the next answer.
@@ -347,8 +362,8 @@ class ChatTokenizer:
         (drop reasoning, trim text).
         """
         try:
-            return self._known(self._control.encode(self.template.after_answer(turns, self._ends)))
-        except Refused as refused:
+            return self._check_vocabulary(self._control.encode(self.template.after_answer(turns, self._ends)))
+        except ChatTemplateError as refused:
             raise UserError(refused.why, where="chat_template", fix=refused.fix) from None
 
     def join_system(self) -> None:
@@ -360,7 +375,7 @@ class ChatTokenizer:
         """Return whether the chat template can render the record's prompt."""
         try:
             self._render(self.as_turns(example.prompt), example.tools)
-        except Refused:
+        except ChatTemplateError:
             return False
         return True
 
@@ -378,38 +393,38 @@ class ChatTokenizer:
                 refused.append(example)
         if not refused:
             return kept, []
-        self._require_few(refused, len(examples), on_error)
-        places = ", ".join(map(self._place, refused[:3]))
+        self._check_rejection_limit(refused, len(examples), on_error)
+        places = ", ".join(map(self._locate_rejection, refused[:3]))
         if len(refused) > 3:
             places += " ..."
         text = "{n:,} of {all:,} prompts are left out: {why} ({places})."
-        return kept, [t(text, len(refused), len(examples), meaning(REFUSED), places)]
+        return kept, [t(text, len(refused), len(examples), get_reason_meaning(TEMPLATE_REFUSED), places)]
 
-    def _refusal(self, example: Example) -> Refused:
+    def _refusal(self, example: Example) -> ChatTemplateError:
         """Return the template's error for a record that it is known to reject."""
         for turn in split_turns(example):
             try:
-                self._texts(turn)
-            except Refused as refused:
+                self._render_record(turn)
+            except ChatTemplateError as refused:
                 return refused
         raise AssertionError(f"{example.where}: the template refuses no turn of this record")
 
-    def _place(self, example: Example) -> str:
+    def _locate_rejection(self, example: Example) -> str:
         """Return the location of a rejected record, with the offending turn."""
         refused = self._refusal(example)
-        index = self.template.refused_turn(refused)
+        index = self.template.find_rejected_turn(refused)
         place = example.where or example.id
         if index is None:
             return place
         return place + t(" turn {at} ({role})", index + 1, refused.turns[index].role)
 
-    def _require_few(self, refused: Sequence[Example], total: int, on_error: OnError) -> None:
+    def _check_rejection_limit(self, refused: Sequence[Example], total: int, on_error: OnError) -> None:
         """Raise `UserError` if all records are rejected, or more than `on_error` allows."""
-        if may_drop(len(refused), total, on_error):
+        if may_drop_rows(len(refused), total, on_error):
             return
         error = self.template.error(self._refusal(refused[0]))
         share = t("{n:,} of {total:,} records: ", len(refused), total) if total > 1 else ""
-        skip = t(" Or {skip}.", SKIP) if len(refused) < total else ""
+        skip = t(" Or {skip}.", SKIP_HINT) if len(refused) < total else ""
         raise UserError(share + error.what, where=refused[0].where, fix=error.fix + skip)
 
     def encode(
@@ -422,11 +437,11 @@ class ChatTokenizer:
         counts = counts or TokenizedCounts()
         example = replace(example, responses=tuple(map(self.template.spoken, example.responses)))
         try:
-            text, bodies = self._texts(example)
-            text, images = self._with_images(text, example.prompt)
-        except Refused:
-            return REFUSED
-        except BrokenImage:
+            text, bodies = self._render_record(example)
+            text, images = self._expand_images(text, example.prompt)
+        except ChatTemplateError:
+            return TEMPLATE_REFUSED
+        except BrokenImageError:
             return "bad_image"
         except UserError as error:
             raise UserError(error.what, where=example.where, fix=error.fix) from None
@@ -439,13 +454,13 @@ class ChatTokenizer:
         for response, body in zip(example.responses, bodies, strict=True):
             if body is None:
                 return "text_after_turn_end"
-            ids = self._continuation(text, prompt_ids, body, counts)
+            ids = self._encode_continuation(text, prompt_ids, body, counts)
             ended = self.template.writes(response) and ids[-1] in self.special
             if response.finished and not ended:
                 ids = [*ids, self.turn_end]
             fits = limit is None or len(ids) <= limit
             counts.truncated += int(not fits)
-            responses.append(np.asarray(self._known(ids[:limit]), dtype=np.int64))
+            responses.append(np.asarray(self._check_vocabulary(ids[:limit]), dtype=np.int64))
             finished.append(response.finished and fits)
         if any(len(tokens) == 0 for tokens in responses):
             return "no_response_tokens"
@@ -453,15 +468,15 @@ class ChatTokenizer:
         return TokenizedRecord(
             id=example.id,
             where=example.where,
-            prompt=np.asarray(self._known(prompt), dtype=np.int64),
+            prompt=np.asarray(self._check_vocabulary(prompt), dtype=np.int64),
             responses=tuple(responses),
             finished=tuple(finished),
-            step_labels=step_labels(example, responses, self.decode) if has_steps else None,
+            step_labels=align_step_labels(example, responses, self.decode) if has_steps else None,
             images=images,
-            **judgements(example),
+            **build_annotation_fields(example),
         )
 
-    def _known(self, ids: list[int]) -> list[int]:
+    def _check_vocabulary(self, ids: list[int]) -> list[int]:
         """Return the ids unchanged. Raises `UserError` for an id outside the model's embedding table."""
         if self.embeddings is not None and ids and max(ids) >= self.embeddings:
             token = self.tokenizer.convert_ids_to_tokens(max(ids))
@@ -473,51 +488,54 @@ class ChatTokenizer:
             raise UserError(t(what, len(self.tokenizer), self.embeddings, token), where="model", fix=fix)
         return ids
 
-    def _texts(self, example: Example) -> tuple[str, list[str | None]]:
+    def _render_record(self, example: Example) -> tuple[str, list[str | None]]:
         """Return the rendered prompt and each response's continuation (None if the response holds another turn)."""
         turns = self.as_turns(example.prompt)
         text = self._render(turns, example.tools)
         has_reasoning = any(
-            thoughts.thinks(response.text) or self.template.writes(response) for response in example.responses
+            thoughts.starts_with_reasoning(response.text) or self.template.writes(response)
+            for response in example.responses
         )
-        if has_reasoning and not isinstance(turns, str) and thoughts.ends_with_thought(text):
+        if has_reasoning and not isinstance(turns, str) and thoughts.ends_with_closed_reasoning(text):
             text = self.template.prompt(turns, example.tools, thinking=True)
-        return text, [self._body(example, turns, text, response) for response in example.responses]
+        return text, [self._render_response(example, turns, text, response) for response in example.responses]
 
-    def _body(self, example: Example, turns: str | Sequence[Message], text: str, response: Response) -> str | None:
+    def _render_response(
+        self, example: Example, turns: str | Sequence[Message], text: str, response: Response
+    ) -> str | None:
         """Return what follows the rendered prompt `text` for this response, or None if it holds another turn."""
         if self.template.writes(response):
             return self.template.response(text, turns, example.tools, response)
-        body = self.without_end(response.text)
+        body = self.strip_turn_end(response.text)
         if self._next_turn.search(body):
             return None
         if not isinstance(turns, str):
             if isinstance(example.prompt, str):
                 body = body.removeprefix(" ")  # responses to plain text begin with a space
-            body = self._lead + thoughts.behind(text, body, finished=response.finished)
+            body = self._lead + thoughts.align_reasoning_tags(text, body, finished=response.finished)
         return self._control.hide(body)
 
-    def sampled_text(self, prompt: str | Sequence[Message], ids: Sequence[int], end: int | None = None) -> str:
+    def decode_sample(self, prompt: str | Sequence[Message], ids: Sequence[int], end: int | None = None) -> str:
         """Decode sampled ids up to the character `end`. A continuation of plain text keeps its leading space."""
-        text = whole_letters(self.decode(ids))
+        text = strip_partial_character(self.decode(ids))
         if not prompt or not isinstance(self.as_turns(prompt), str):
             return text[:end].strip()
         # Some tokenizers drop the leading space unless the ids are decoded in context.
-        context = self.encode_text(str(prompt))[-PROMPT_END:]
-        in_context = whole_letters(self.decode([*context, *ids]))
+        context = self.encode_text(str(prompt))[-DECODE_CONTEXT_TOKENS:]
+        in_context = strip_partial_character(self.decode([*context, *ids]))
         continuation = in_context[len(self.decode(context)) :]
         if end is not None:
             end += len(continuation) - len(text)
         return continuation[:end].rstrip()
 
-    def without_end(self, text: str) -> str:
+    def strip_turn_end(self, text: str) -> str:
         """Remove trailing end-of-turn tokens, which some datasets have in the text of a response."""
         return self._last_ends.sub("", text)
 
     def text_of(self, example: Example, response: Response) -> str:
         """Return the text that is trained on for this response, stripped and without its end-of-turn token."""
         spoken = self.template.spoken(response)
-        body = self._texts(replace(example, responses=(spoken,)))[1][0] or ""
+        body = self._render_record(replace(example, responses=(spoken,)))[1][0] or ""
         if not self.template.writes(spoken):
             return self._control.show(body).strip()
         ids = self._control.encode(body)
@@ -525,7 +543,7 @@ class ChatTokenizer:
             ids = ids[:-1]
         return self.decode(ids, special=True).strip()
 
-    def _continuation(self, text: str, text_ids: list[int], body: str, counts: TokenizedCounts) -> list[int]:
+    def _encode_continuation(self, text: str, text_ids: list[int], body: str, counts: TokenizedCounts) -> list[int]:
         """Tokenize `body` as the continuation of `text`.
 
         Joint tokenization may change the last ids of `text`, which at inference are fixed before the response begins.
@@ -556,26 +574,28 @@ class ChatTokenizer:
             data = Dataset(tuple(data), "records")
         counts = TokenizedCounts()
         kept: list[Example] = []
-        dropped: list[Dropped] = []
+        dropped: list[DroppedRow] = []
         refused: list[Example] = []
         tokenized: list[TokenizedRecord] = []
         for example in data.examples:
             if every_turn and not example.prompt:
-                records = self._pieces(example, max_length, keep)
+                records = self._tokenize_plain_text(example, max_length, keep)
             else:
-                records = self._tokenized(split_turns(example) if every_turn else [example], max_length, keep, counts)
-            if records == REFUSED:
+                records = self._tokenize_conversation(
+                    split_turns(example) if every_turn else [example], max_length, keep, counts
+                )
+            if records == TEMPLATE_REFUSED:
                 refused.append(example)
             elif isinstance(records, str):
-                dropped.append(Dropped(example.where or example.id, records))
+                dropped.append(DroppedRow(example.where or example.id, records))
             else:
                 tokenized += records
                 kept.append(example)
         if refused:
-            self._require_few(refused, len(data.examples), on_error)
+            self._check_rejection_limit(refused, len(data.examples), on_error)
             for index, example in enumerate(refused):
-                place = self._place(example) if index < PLACES else example.where
-                dropped.append(Dropped(place, REFUSED))
+                place = self._locate_rejection(example) if index < MAX_DETAILED_REJECTIONS else example.where
+                dropped.append(DroppedRow(place, TEMPLATE_REFUSED))
         if counts.separate:
             log.warning(
                 "%d responses were tokenised apart from their prompts, "
@@ -590,7 +610,7 @@ class ChatTokenizer:
             truncated=counts.truncated,
         )
 
-    def _tokenized(
+    def _tokenize_conversation(
         self,
         turns: Sequence[Example],
         max_length: int | None,
@@ -601,14 +621,14 @@ class ChatTokenizer:
 
         Turns beyond `max_length` are truncated like tokens. Any other fault in a turn drops the whole conversation.
         """
-        if _of_pictures(turns[-1]):
+        if _responses_are_image_files(turns[-1]):
             return "has_images"
         tokenized = []
         turns_too_long = 0
         for turn in turns:
             record = self.encode(turn, max_length, counts)
             if isinstance(record, TokenizedRecord):
-                tied = without_equal(record)
+                tied = tie_identical_responses(record)
                 has_duplicates = tied is not record
                 record = keep(tied)
                 if isinstance(record, str) and has_duplicates:
@@ -624,7 +644,7 @@ class ChatTokenizer:
         counts.truncated += turns_too_long
         return join_turns(tokenized)
 
-    def _pieces(
+    def _tokenize_plain_text(
         self, example: Example, max_length: int | None, keep: Callable[[TokenizedRecord], TokenizedRecord | str]
     ) -> list[TokenizedRecord] | str:
         """Tokenize a text without a prompt for plain language modelling, or return the reason to drop it.
@@ -656,7 +676,7 @@ class ChatTokenizer:
         return self.tokenizer.decode(list(ids), skip_special_tokens=not special)
 
 
-def learned_text(model: Path, has_template: bool) -> bool:
+def was_trained_on_plain_prompts(model: Path, has_template: bool) -> bool:
     """Return whether a model trained by a release up to 82972ff was trained on plain-text prompts verbatim.
 
     Release a55290e never applied the chat template to them and did not record that, so the run's data decides, and the
@@ -668,7 +688,7 @@ def learned_text(model: Path, has_template: bool) -> bool:
         return False
     data = {} if run is None or run.rules > 1 else run.config.get("data", {})
     if not data or "template" in data:
-        return not has_template and (bool(data) or is_ours(model))
+        return not has_template and (bool(data) or is_trained_by_preftune(model))
     from preftune.data import formats  # only for these few models
 
     try:
@@ -688,7 +708,7 @@ def split_turns(example: Example) -> list[Example]:
         return [example]
     records = []
     for index, turn in enumerate(example.prompt):
-        if index and _is_trained(turn):
+        if index and _is_trainable_turn(turn):
             response = Response(turn.content, extra=turn.extra)
             records.append(replace(example, prompt=example.prompt[:index], responses=(response,), comparisons=()))
     return [*records, example]
@@ -698,7 +718,7 @@ def _has_system_turn(example: Example) -> bool:
     return not isinstance(example.prompt, str) and any(turn.role == "system" for turn in example.prompt)
 
 
-def _is_trained(turn: Message) -> bool:
+def _is_trainable_turn(turn: Message) -> bool:
     return (
         turn.role == "assistant"
         and bool(turn.content.strip() or "tool_calls" in turn.extra)
@@ -706,11 +726,13 @@ def _is_trained(turn: Message) -> bool:
     )
 
 
-def _of_pictures(example: Example) -> bool:
+def _responses_are_image_files(example: Example) -> bool:
     """Return whether the responses are only image file names that the prompt does not mention."""
     texts = [response.text.strip() for response in example.responses]
     if isinstance(example.prompt, str):
         prompt = example.prompt
     else:
         prompt = " ".join(turn.content for turn in example.prompt)
-    return bool(texts) and all(PICTURE_FILE.fullmatch(text) and text.rpartition("/")[2] not in prompt for text in texts)
+    return bool(texts) and all(
+        IMAGE_FILE_NAME.fullmatch(text) and text.rpartition("/")[2] not in prompt for text in texts
+    )

@@ -19,7 +19,7 @@ from preftune.errors import UserError
 from preftune.language import t
 
 
-class _Noting:
+class _RecordingTokenizer:
     """Wraps a processor's tokenizer to record its input: the prompt with the image tokens expanded."""
 
     def __init__(self, tokenizer: Any) -> None:
@@ -49,7 +49,7 @@ class ImageReader:
         """Return the text with image tokens expanded, and the processor's tensors. Raises `UserError` on failure."""
         processor = copy.copy(self.processor)
         opened = [open_image(image) for image in images]
-        recorder = _Noting(self.processor.tokenizer)
+        recorder = _RecordingTokenizer(self.processor.tokenizer)
         processor.tokenizer = recorder
         try:
             inputs = processor(text=[text], images=[opened], return_tensors="pt")
@@ -68,12 +68,12 @@ class PromptTokens(list[int]):
         self.images = images
 
 
-def images_of(prompt: Sequence[int]) -> PromptImages | None:
+def get_prompt_images(prompt: Sequence[int]) -> PromptImages | None:
     """Return the images of a prompt from `ChatTokenizer.encode_prompt`."""
     return getattr(prompt, "images", None)
 
 
-_OF_TOKENS = ("input_ids", "attention_mask", "token_type_ids", "mm_token_type_ids")
+_TEXT_INPUT_NAMES = ("input_ids", "attention_mask", "token_type_ids", "mm_token_type_ids")
 
 
 @dataclass(frozen=True)
@@ -91,10 +91,10 @@ class PromptImages:
     def tensors(self) -> dict[str, Tensor]:
         """Return the model's image inputs."""
         inputs = self.reader.read(self.text, self.files)[1]
-        return {name: value for name, value in inputs.items() if name not in _OF_TOKENS}
+        return {name: value for name, value in inputs.items() if name not in _TEXT_INPUT_NAMES}
 
 
-def files_hash(prompts: Iterable[PromptImages | None]) -> dict[str, str]:
+def hash_image_files(prompts: Iterable[PromptImages | None]) -> dict[str, str]:
     """Return one SHA-256 over the prompts' image files, or an empty dict without any. Inline images are skipped."""
     files: set[str] = set()
     for images in prompts:
@@ -147,10 +147,10 @@ class BatchImages:
             for name, tensor in record.items():
                 if count > 0 and (not names or name in names):
                     by_name.setdefault(name, []).extend([tensor] * count)
-        return {name: _joined(tensors) for name, tensors in by_name.items()}
+        return {name: _pad_and_concatenate(tensors) for name, tensors in by_name.items()}
 
 
-def _joined(tensors: Sequence[Tensor]) -> Tensor:
+def _pad_and_concatenate(tensors: Sequence[Tensor]) -> Tensor:
     shapes = [tensor.shape[1:] for tensor in tensors]
     largest = [max(sizes) for sizes in zip(*shapes, strict=True)]
     padded = []

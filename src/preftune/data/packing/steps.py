@@ -9,17 +9,17 @@ from typing import Literal
 
 import numpy as np
 
-from preftune.data.packing.thoughts import first_tag
+from preftune.data.packing.thoughts import leading_reasoning_tag
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Response, StepLabel
 from preftune.errors import UserError
 from preftune.language import t
 
-Per = Literal["sentence", "line", "clause"]
+SegmentUnit = Literal["sentence", "line", "clause"]
 _SEGMENT_END = {"sentence": r"[.!?]+(?=\s|$)|\n+", "clause": r"[,;:.!?]+(?=\s|$)|\n+", "line": r"\n+"}
 
 
-def segment_ends(text: str, per: str) -> list[int]:
+def find_segment_ends(text: str, per: str) -> list[int]:
     """Return each segment's exclusive end in characters. No segment is blank, and the last one ends with the text."""
     places = [match.end() for match in re.finditer(_SEGMENT_END[per], text)]
     if not places or places[-1] < len(text):
@@ -35,7 +35,7 @@ def segment_ends(text: str, per: str) -> list[int]:
     return ends
 
 
-def step_ends(response: Response, where: str = "") -> list[int]:
+def find_step_ends(response: Response, where: str = "") -> list[int]:
     """Return each step's end in characters. Raises `UserError` if the text does not hold the steps in this order."""
     ends = []
     end = 0
@@ -50,7 +50,7 @@ def step_ends(response: Response, where: str = "") -> list[int]:
     return ends
 
 
-def last_tokens(
+def map_offsets_to_tokens(
     ids: Sequence[int], decode: Callable[[Sequence[int]], str], text: str, ends: Sequence[int]
 ) -> list[int]:
     """Map character offsets `ends` in `text` to the index of the token that completes each, or -1 if truncated away.
@@ -58,7 +58,7 @@ def last_tokens(
     White space is not counted, since a tokenizer may add or remove it at the start. The tokens may also begin with a
     different reasoning tag than the text, if the prompt has opened a reasoning block.
     """
-    tag_offset = _count_visible(first_tag(decode(ids))) - _count_visible(first_tag(text))
+    tag_offset = _count_visible(leading_reasoning_tag(decode(ids))) - _count_visible(leading_reasoning_tag(text))
     tokens = []
     low = 0
     for end in ends:
@@ -81,14 +81,14 @@ def _count_visible(text: str) -> int:
     return len("".join(text.split()))
 
 
-def step_labels(
+def align_step_labels(
     example: Example, ids: Sequence[np.ndarray], decode: Callable[[Sequence[int]], str]
 ) -> tuple[np.ndarray, ...]:
     """Compute `TokenizedRecord.step_labels` from the token ids of the responses. Truncated steps are left out."""
     marked = []
     for response, tokens in zip(example.responses, ids, strict=True):
         values = np.full(len(tokens), np.nan)
-        indices = last_tokens(tokens.tolist(), decode, response.text, step_ends(response, example.where))
+        indices = map_offsets_to_tokens(tokens.tolist(), decode, response.text, find_step_ends(response, example.where))
         for step, index in zip(response.steps, indices, strict=True):
             if index >= 0 and step.label is not None:
                 values[index] = step.label
@@ -96,23 +96,23 @@ def step_labels(
     return tuple(marked)
 
 
-def at_ends(
+def mask_segment_ends(
     record: TokenizedRecord, example: Example, decode: Callable[[Sequence[int]], str], per: str
 ) -> TokenizedRecord:
     """Return the record with a loss mask that is True on the last token of every segment of its responses."""
     masks = []
     for ids, response in zip(record.responses, example.responses, strict=True):
         mask = np.zeros(len(ids), dtype=bool)
-        indices = last_tokens(ids.tolist(), decode, response.text, segment_ends(response.text, per))
+        indices = map_offsets_to_tokens(ids.tolist(), decode, response.text, find_segment_ends(response.text, per))
         reached = [index for index in indices if index >= 0]
         mask[reached or [len(ids) - 1]] = True
         masks.append(mask)
     return replace(record, loss_mask=tuple(masks))
 
 
-def steps_of_spans(response: Response, kinds: Sequence[str], per: str) -> Response:
+def spans_to_step_labels(response: Response, kinds: Sequence[str], per: str) -> Response:
     """Label each segment as a step: wrong if a span of one of these kinds overlaps it, otherwise right."""
-    ends = segment_ends(response.text, per)
+    ends = find_segment_ends(response.text, per)
     errors = [span for span in response.spans if span.attribute in kinds and span.value > 0]
     steps = []
     for start, end in zip([0, *ends], ends, strict=False):

@@ -8,25 +8,25 @@ from dataclasses import replace
 from functools import cache, cached_property
 from typing import Any
 
-from preftune.data.images import IMAGES, parts
+from preftune.data.images import IMAGES, to_content_parts
 from preftune.data.packing import thoughts
-from preftune.data.records import FACTS, Message, Response
+from preftune.data.records import RETRIEVAL_KEY, Message, Response
 from preftune.errors import UserError
 from preftune.language import t
 
 Tools = Sequence[Mapping[str, Any]]
 
-PLAIN = (
+PLAIN_CHAT_TEMPLATE = (
     "{% for m in messages %}"
     "{{ '\n\n' ~ {'user': 'Human', 'assistant': 'Assistant'}.get(m.role, m.role | title) ~ ': ' ~ m.content }}"
     "{% endfor %}{% if add_generation_prompt %}{{ '\n\nAssistant:' }}{% endif %}"
 )
 """The chat template for models that have none."""
 
-TEXT = "{% for m in messages %}{{ m.content }}{% endfor %}"
+COMPLETION_TEMPLATE = "{% for m in messages %}{{ m.content }}{% endfor %}"
 """The chat template of a model trained for text completion."""
 
-JOIN_SYSTEM = (
+JOIN_SYSTEM_PREFIX = (
     "{% if messages | length > 1 and messages[0].role == 'system' and messages[1].role == 'user' "
     "and messages[0].content is string and messages[1].content is string %}"
     "{% set messages = [dict(messages[1], content=messages[0].content ~ '\n\n' ~ messages[1].content)] "
@@ -34,43 +34,48 @@ JOIN_SYSTEM = (
 )
 """Template prefix that merges a system turn into the first user turn."""
 
-OWN_SYSTEM = (
+DEFAULT_SYSTEM_PREFIX = (
     "{{% if messages and messages[0].role != 'system' %}}"
     "{{% set messages = [{{'role': 'system', 'content': {text}}}] + messages %}}{{% endif %}}"
 )
 """Template prefix that adds a default system turn to conversations without one."""
 
-ENDING = (
+END_AT_ANSWER_WRAPPER = (
     "{{% set whole %}}{template}{{% endset %}}"
     "{{% if add_generation_prompt or messages[-1].role != 'assistant' %}}{{{{ whole }}}}"
     "{{% else %}}{{{{ {answered} }}}}{{% endif %}}"
 )
 """Template wrapper that renders a conversation ending with an answer as the Jinja expression `answered`."""
 
-_REASONING = ("reasoning_content", "thinking")
-_TOOL, _CALL, _THOUGHT, _SYSTEM = "preftune0tool", "preftune0call", "preftune0thought", "preftune0system"
-_SAID = "preftune0said"
+_REASONING_KEYS = ("reasoning_content", "thinking")
+_PROBE_TOOL, _PROBE_CALL, _PROBE_REASONING, _PROBE_SYSTEM = (
+    "preftune0tool",
+    "preftune0call",
+    "preftune0thought",
+    "preftune0system",
+)
+_PROBE_TEXT = "preftune0said"
 _FIX = "Use a model whose template has them, or name a template file: chat_template=FILE.jinja."
 
 
-def _more(turn: Message) -> dict[str, Any]:
+def _template_fields(turn: Message) -> dict[str, Any]:
     """Return the turn's extra fields that are passed to the template."""
-    return {name: value for name, value in turn.extra.items() if name not in (IMAGES, FACTS)}
+    return {name: value for name, value in turn.extra.items() if name not in (IMAGES, RETRIEVAL_KEY)}
 
 
-def writes_parts_alone(tokenizer: Any) -> bool:
+def requires_content_parts(tokenizer: Any) -> bool:
     """Return whether the chat template renders text only from content parts, as some vision-language models' do."""
 
     def writes(content: Any) -> bool:
         try:
-            return _SAID in tokenizer.apply_chat_template([{"role": "user", "content": content}], tokenize=False)
+            return _PROBE_TEXT in tokenizer.apply_chat_template([{"role": "user", "content": content}], tokenize=False)
         except Exception:  # templates raise errors of many kinds
             return False
 
-    return bool(tokenizer.chat_template) and not writes(_SAID) and writes([{"type": "text", "text": _SAID}])
+    return bool(tokenizer.chat_template) and not writes(_PROBE_TEXT) and writes([{"type": "text", "text": _PROBE_TEXT}])
 
 
-class Refused(Exception):
+class ChatTemplateError(Exception):
     """The chat template cannot render this conversation."""
 
     def __init__(self, why: object, fix: str = "", turns: Sequence[Message] = ()) -> None:
@@ -80,13 +85,13 @@ class Refused(Exception):
         super().__init__(self.why)
 
 
-class Template:
+class ChatTemplate:
     """A tokenizer's chat template, or `PLAIN_CHAT_TEMPLATE` if it has none. `hide` escapes control tokens."""
 
     def __init__(self, tokenizer: Any, hide: Callable[[str], str]) -> None:
         self.tokenizer = tokenizer
         self.hide = hide
-        self.in_parts = writes_parts_alone(tokenizer)
+        self.in_parts = requires_content_parts(tokenizer)
         self.shows_reasoning = cache(self._shows_reasoning)
 
     def prompt(self, turns: Sequence[Message], tools: Tools = (), *, thinking: bool = False) -> str:
@@ -95,7 +100,7 @@ class Template:
         Raises `ChatTemplateError` for a conversation that the template cannot render.
         """
         if tools and not self.shows_tools:
-            raise Refused("the record has tools, and the model's chat template does not show tools", _FIX)
+            raise ChatTemplateError("the record has tools, and the model's chat template does not show tools", _FIX)
         if any("tool_calls" in turn.extra for turn in turns):
             self._require_calls()
         if thinking:
@@ -110,50 +115,52 @@ class Template:
         """
         if not self._shows_results:
             turns = [Message("user", turn.content) if turn.role == "tool" else turn for turn in turns]
-        before, shown, _ = self._behind_answer([replace(turns[0], content=_TOOL), *turns[1:]]).partition(_TOOL)
+        before, shown, _ = self._render_after_answer([replace(turns[0], content=_PROBE_TOOL), *turns[1:]]).partition(
+            _PROBE_TOOL
+        )
         if not shown:
-            raise Refused(t("the chat template writes no {role} turn behind an answer", turns[0].role), _FIX)
+            raise ChatTemplateError(t("the chat template writes no {role} turn behind an answer", turns[0].role), _FIX)
         start = min((before.find(end) + len(end) for end in ends if end in before), default=0)
-        return self._behind_answer(turns)[start:]
+        return self._render_after_answer(turns)[start:]
 
-    def _behind_answer(self, turns: Sequence[Message]) -> str:
+    def _render_after_answer(self, turns: Sequence[Message]) -> str:
         """Render what follows a dummy answer, which calls the tools whose results are in `turns` if calls render."""
         calls = []
         if self.shows_calls:
             for turn in turns:
                 if turn.role == "tool":
-                    function = {"name": turn.extra.get("name", _CALL), "arguments": {_SAID: _SAID}}
+                    function = {"name": turn.extra.get("name", _PROBE_CALL), "arguments": {_PROBE_TEXT: _PROBE_TEXT}}
                     call_id = turn.extra.get("tool_call_id", "preftune0")
                     calls.append({"id": call_id, "type": "function", "function": function})
         if calls:
             answer = Message("assistant", "", {"tool_calls": calls})
         else:
-            answer = Message("assistant", _SAID)
-        _, answered, after = self._write([Message("user", "Hi"), answer, *turns], (), cue=True).rpartition(_SAID)
+            answer = Message("assistant", _PROBE_TEXT)
+        _, answered, after = self._write([Message("user", "Hi"), answer, *turns], (), cue=True).rpartition(_PROBE_TEXT)
         if not answered:
-            raise Refused("the chat template leaves out or changes an answer that other turns follow", _FIX)
+            raise ChatTemplateError("the chat template leaves out or changes an answer that other turns follow", _FIX)
         return after
 
     @property
     def takes_system(self) -> bool:
         """Whether the template renders system turns."""
         try:
-            return _SYSTEM in self._write([Message("system", _SYSTEM), Message("user", "Hi")], (), cue=True)
-        except Refused:
+            return _PROBE_SYSTEM in self._write([Message("system", _PROBE_SYSTEM), Message("user", "Hi")], (), cue=True)
+        except ChatTemplateError:
             return False
 
     def join_system(self) -> None:
         """Patch the template to merge a system turn into the first user turn. The patch is saved with the model."""
-        self._put_before(JOIN_SYSTEM)
+        self._prepend_to_template(JOIN_SYSTEM_PREFIX)
 
-    def begin_with(self, system: str) -> None:
+    def set_default_system_prompt(self, system: str) -> None:
         """Patch the template to use this system prompt if a conversation has none. The patch is saved too."""
         if not self.takes_system:
             self.join_system()
-        self._put_before(OWN_SYSTEM.format(text=json.dumps(system, ensure_ascii=False)))
+        self._prepend_to_template(DEFAULT_SYSTEM_PREFIX.format(text=json.dumps(system, ensure_ascii=False)))
 
-    def _put_before(self, start: str) -> None:
-        current = self.tokenizer.chat_template or PLAIN
+    def _prepend_to_template(self, start: str) -> None:
+        current = self.tokenizer.chat_template or PLAIN_CHAT_TEMPLATE
         if isinstance(current, dict):
             self.tokenizer.chat_template = {name: start + text for name, text in current.items()}
         else:
@@ -161,23 +168,23 @@ class Template:
 
     def spoken(self, response: Response) -> Response:
         """Move a response's reasoning into its text if the template would omit it."""
-        hidden = [key for key in _REASONING if response.extra.get(key) and not self.shows_reasoning(key)]
+        hidden = [key for key in _REASONING_KEYS if response.extra.get(key) and not self.shows_reasoning(key)]
         if not hidden or "tool_calls" in response.extra:
             return response
-        text = thoughts.as_text(str(response.extra[hidden[0]]), response.text)
+        text = thoughts.join_reasoning_and_answer(str(response.extra[hidden[0]]), response.text)
         extra = {key: value for key, value in response.extra.items() if key not in hidden}
         return replace(response, text=text, extra=extra)
 
     def writes(self, response: Response) -> bool:
         """Return whether the response has tool calls or separate reasoning, which only the template can render."""
-        return "tool_calls" in response.extra or any(response.extra.get(key) for key in _REASONING)
+        return "tool_calls" in response.extra or any(response.extra.get(key) for key in _REASONING_KEYS)
 
     def response(self, prompt: str, turns: str | Sequence[Message], tools: Tools, response: Response) -> str:
         """Render a response with its end-of-turn token as the continuation of `prompt`, the rendered `turns`."""
         if "tool_calls" in response.extra:
             self._require_calls()
         if isinstance(turns, str):
-            raise Refused(
+            raise ChatTemplateError(
                 "a response with a tool call or reasoning needs a prompt of messages", "Write the prompt as messages."
             )
         full = self._write([*turns, Message("assistant", response.text, response.extra)], tools, cue=False)
@@ -185,14 +192,14 @@ class Template:
         common = next(differences, min(len(prompt), len(full)))
         # Only the generation prompt may differ: some templates open a reasoning block there but not in the history.
         if common < len(prompt) and common < len(self._write(turns, tools, cue=False)):
-            raise Refused(
+            raise ChatTemplateError(
                 "the chat template changes the prompt when a response with a tool call or reasoning follows", _FIX
             )
-        return thoughts.behind(prompt, full[common:].rstrip(), finished=True)
+        return thoughts.align_reasoning_tags(prompt, full[common:].rstrip(), finished=True)
 
-    def error(self, refused: Refused) -> UserError:
+    def error(self, refused: ChatTemplateError) -> UserError:
         """Convert a template error to a `UserError` that names the turn and the fix."""
-        index = self.refused_turn(refused)
+        index = self.find_rejected_turn(refused)
         if index is None:
             return UserError(refused.why, fix=refused.fix)
         turns = refused.turns
@@ -202,37 +209,39 @@ class Template:
         what = t("the chat template refuses turn {turn} ({role}): {why}", index + 1, turns[index].role, refused.why)
         return UserError(what, fix=fix)
 
-    def refused_turn(self, refused: Refused) -> int | None:
+    def find_rejected_turn(self, refused: ChatTemplateError) -> int | None:
         """Return the index of the first turn that the template rejects, or None if no turn is the cause."""
         turns = refused.turns
         if not turns:
             return None
         for count in range(len(turns) - 1, 0, -1):
-            if self._takes(turns[:count]):
+            if self._can_render(turns[:count]):
                 return count
         return 0
 
-    def _takes(self, turns: Sequence[Message]) -> bool:
+    def _can_render(self, turns: Sequence[Message]) -> bool:
         try:
             self._write(turns, (), cue=False)
-        except Refused:
+        except ChatTemplateError:
             return False
         return True
 
     def _write(self, turns: Sequence[Message], tools: Tools, *, cue: bool, **options: Any) -> str:
-        messages = [self._hidden({"role": turn.role, "content": self.content(turn), **_more(turn)}) for turn in turns]
+        messages = [
+            self._hidden({"role": turn.role, "content": self.content(turn), **_template_fields(turn)}) for turn in turns
+        ]
         schemas = self._hidden(list(tools)) or None
-        fallback = None if self.tokenizer.chat_template else PLAIN
+        fallback = None if self.tokenizer.chat_template else PLAIN_CHAT_TEMPLATE
         try:
             options |= {"tools": schemas, "chat_template": fallback, "tokenize": False, "add_generation_prompt": cue}
             text = self.tokenizer.apply_chat_template(messages, **options)
         except Exception as error:  # templates raise errors of many kinds for what they don't know
-            raise Refused(error, turns=turns) from error
+            raise ChatTemplateError(error, turns=turns) from error
         return str(text)
 
     def content(self, turn: Message) -> str | list[dict[str, str]]:
         """Return a turn's text, or its content parts if it has images or the template requires parts."""
-        return parts(turn) if self.in_parts or turn.extra.get(IMAGES) else turn.content
+        return to_content_parts(turn) if self.in_parts or turn.extra.get(IMAGES) else turn.content
 
     def _hidden(self, value: Any) -> Any:
         """Escape the control tokens in every string of a nested value."""
@@ -248,33 +257,35 @@ class Template:
 
     def _require_calls(self) -> None:
         if not self.shows_calls:
-            raise Refused("the record has a tool call, and the model's chat template has no tool calls", _FIX)
+            raise ChatTemplateError("the record has a tool call, and the model's chat template has no tool calls", _FIX)
 
     @cached_property
     def shows_tools(self) -> bool:
         """Whether the template renders tool definitions."""
-        tool = {"name": _TOOL, "description": "", "parameters": {"type": "object", "properties": {}}}
-        return self._shows(_TOOL, [], [{"type": "function", "function": tool}])
+        tool = {"name": _PROBE_TOOL, "description": "", "parameters": {"type": "object", "properties": {}}}
+        return self._renders_marker(_PROBE_TOOL, [], [{"type": "function", "function": tool}])
 
     @cached_property
     def shows_calls(self) -> bool:
         """Whether the template renders tool calls."""
-        call = {"id": "preftune0", "type": "function", "function": {"name": _CALL, "arguments": {}}}
-        return self._shows(_CALL, [Message("assistant", "", {"tool_calls": [call]})], [])
+        call = {"id": "preftune0", "type": "function", "function": {"name": _PROBE_CALL, "arguments": {}}}
+        return self._renders_marker(_PROBE_CALL, [Message("assistant", "", {"tool_calls": [call]})], [])
 
     @cached_property
     def _shows_results(self) -> bool:
         try:
-            return _TOOL in self._behind_answer([Message("tool", _TOOL, {"name": _CALL, "tool_call_id": "preftune0"})])
-        except Refused:
+            return _PROBE_TOOL in self._render_after_answer(
+                [Message("tool", _PROBE_TOOL, {"name": _PROBE_CALL, "tool_call_id": "preftune0"})]
+            )
+        except ChatTemplateError:
             return False
 
     def _shows_reasoning(self, key: str) -> bool:
-        return self._shows(_THOUGHT, [Message("assistant", "Hi", {key: _THOUGHT})], [])
+        return self._renders_marker(_PROBE_REASONING, [Message("assistant", "Hi", {key: _PROBE_REASONING})], [])
 
-    def _shows(self, name: str, turns: list[Message], tools: Tools) -> bool:
+    def _renders_marker(self, name: str, turns: list[Message], tools: Tools) -> bool:
         """Return whether the marker `name` appears in the rendered conversation."""
         try:
             return name in self._write([Message("user", "Hi"), *turns], tools, cue=False)
-        except Refused:
+        except ChatTemplateError:
             return False

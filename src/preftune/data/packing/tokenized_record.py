@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from preftune.data.formats.order import ordering, preferences
+from preftune.data.formats.order import pairwise_preferences, response_quality_values
 from preftune.data.records import Example
 
 if TYPE_CHECKING:
@@ -80,7 +80,7 @@ class TokenizedRecord:
     @property
     def opening(self) -> np.ndarray:
         """The prefix of the prompt that other prompts may share."""
-        return opening(self.prompt, self.images)
+        return shareable_prefix(self.prompt, self.images)
 
     @property
     def tokens(self) -> int:
@@ -124,7 +124,7 @@ class TokenizedRecord:
         )
 
 
-def opening(prompt: Sequence[int] | np.ndarray, images: PromptImages | None) -> np.ndarray:
+def shareable_prefix(prompt: Sequence[int] | np.ndarray, images: PromptImages | None) -> np.ndarray:
     """Return the prompt up to its first image token: after it, equal tokens may stand for different images."""
     ids = np.asarray(prompt)
     if images is None:
@@ -133,7 +133,7 @@ def opening(prompt: Sequence[int] | np.ndarray, images: PromptImages | None) -> 
     return ids[: image_positions[0] + 1] if len(image_positions) else ids
 
 
-def judgements(example: Example) -> dict[str, Any]:
+def build_annotation_fields(example: Example) -> dict[str, Any]:
     """Return the `TokenizedRecord` fields that hold the annotations of the record's responses."""
     count = len(example.responses)
     preference = np.zeros((count, count))
@@ -142,7 +142,7 @@ def judgements(example: Example) -> dict[str, Any]:
         for comparison in example.comparisons
         if comparison.outcome != 0.5
     }
-    for (i, j), share in preferences(example).items():
+    for (i, j), share in pairwise_preferences(example).items():
         if share != 0.5 or {i, j} in disputed:
             preference[i, j] = share
             preference[j, i] = 1 - share
@@ -152,11 +152,11 @@ def judgements(example: Example) -> dict[str, Any]:
         for name, value in scores.items():
             if value is not None:
                 ratings.setdefault(name, np.full(count, np.nan))[n] = value
-    labels = _numbers([response.label for response in example.responses])
+    labels = _to_float_array([response.label for response in example.responses])
     return {
-        "scores": _numbers(ordering(example)),
+        "scores": _to_float_array(response_quality_values(example)),
         "preference": preference,
-        "margin": _margin(example),
+        "margin": _mean_margins(example),
         "labels": None if np.isnan(labels).all() else labels,
         "ratings": ratings,
         "source": example.source or "",
@@ -164,11 +164,11 @@ def judgements(example: Example) -> dict[str, Any]:
     }
 
 
-def _numbers(values: Sequence[float | None]) -> np.ndarray:
+def _to_float_array(values: Sequence[float | None]) -> np.ndarray:
     return np.array([np.nan if value is None else value for value in values], dtype=float)
 
 
-def _margin(example: Example) -> np.ndarray | None:
+def _mean_margins(example: Example) -> np.ndarray | None:
     """Return the [N, N] mean annotated strength of the preference of i over j, or None if none was given."""
     strengths: dict[tuple[int, int], list[float]] = {}
     for comparison in example.comparisons:
@@ -184,7 +184,7 @@ def _margin(example: Example) -> np.ndarray | None:
     return margin if strengths else None
 
 
-def without_equal(record: TokenizedRecord) -> TokenizedRecord:
+def tie_identical_responses(record: TokenizedRecord) -> TokenizedRecord:
     """Tie responses with identical tokens: average their scores, and drop preferences and labels that conflict."""
     texts = [response.tobytes() for response in record.responses]
     if len(set(texts)) == len(texts):
@@ -211,7 +211,7 @@ def join_turns(turns: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
     """
     tokenized: list[TokenizedRecord] = []
     for turn in turns:
-        joined = _joined(tokenized[-1], turn) if tokenized else None
+        joined = _append_turn(tokenized[-1], turn) if tokenized else None
         if joined is None:
             tokenized.append(turn)
         else:
@@ -219,7 +219,7 @@ def join_turns(turns: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
     return tokenized
 
 
-def _joined(record: TokenizedRecord, turn: TokenizedRecord) -> TokenizedRecord | None:
+def _append_turn(record: TokenizedRecord, turn: TokenizedRecord) -> TokenizedRecord | None:
     """Append `turn` to `record`, masking the tokens between them. None if its prompt does not extend the record."""
     if len(record.responses) != 1 or len(turn.responses) != 1:
         return None
@@ -241,7 +241,7 @@ def _joined(record: TokenizedRecord, turn: TokenizedRecord) -> TokenizedRecord |
     )
 
 
-def assistant_turns(record: TokenizedRecord) -> list[tuple[np.ndarray, bool]]:
+def split_assistant_turns(record: TokenizedRecord) -> list[tuple[np.ndarray, bool]]:
     """Return the ids of each assistant turn in the loss, with its end-of-turn token, and whether it is finished."""
     turns: list[tuple[np.ndarray, bool]] = []
     for n, (ids, finished) in enumerate(zip(record.responses, record.finished, strict=True)):

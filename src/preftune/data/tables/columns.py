@@ -11,25 +11,25 @@ from typing import Any
 from ruamel.yaml import YAML, YAMLError
 
 from preftune.data.reasons import RowError
-from preftune.data.tables.names import ColumnName, cell_words, plain_name, read_name, without_notes
+from preftune.data.tables.names import ColumnName, cell_words, normalise_name, parse_column_name, without_notes
 from preftune.data.tables.values import (
-    PICTURE_FILE,
+    IMAGE_FILE_NAME,
     are_turns,
-    counts_down,
+    is_boolean,
+    is_lower_better,
     is_missing,
-    is_picture,
-    is_truth,
+    is_project_image,
     number_or_none,
-    structure,
+    parse_structured_text,
 )
 from preftune.errors import UserError
 from preftune.language import t
 
 Columns = Mapping[str, str]
 """Maps the fields of a record to the columns of a file. `a.b` and `a.0` name a value inside column `a`."""
-PROMPTS = frozenset({"prompt", "question", "instruction"})
+PROMPT_FIELDS = frozenset({"prompt", "question", "instruction"})
 _WORD = re.compile(r"[^\W\d_]{2}|[^\W\d_\x00-\u2fff]")
-_ENDS = tuple(".!?。！？")
+_SENTENCE_ENDS = tuple(".!?。！？")
 _PERSON = re.compile(r"(?![\u2e80-\uffff]{5})[\w.+@-]*\w\w(?:,? [^\W\d_a-z][\w.'’-]*){0,3}")
 """`Ann Lee`, `ann@shop.com`, `李明`."""
 _ADDRESS = re.compile(r"https?://|[\d.,:/ -]+$")
@@ -47,7 +47,7 @@ class Table:
         self.cells: dict[str, list[Any]] = {}
         for name in names:
             self.cells[name] = [row[name] for row in rows if not is_missing(row.get(name))]
-        self.names = {name: read_name(name) for name in names}
+        self.names = {name: parse_column_name(name) for name in names}
         self.rows = rows
         self.fields = dict(named)
 
@@ -59,40 +59,40 @@ class Table:
     @property
     def prompt(self) -> str:
         """The column with the prompt; empty if it is not known."""
-        return next((column for field, column in self.fields.items() if field in PROMPTS), "")
+        return next((column for field, column in self.fields.items() if field in PROMPT_FIELDS), "")
 
-    def take(self, columns: Columns) -> None:
+    def assign(self, columns: Columns) -> None:
         """Assign columns to the fields that have none yet."""
         self.fields |= {field: column for field, column in columns.items() if field not in self.fields}
 
-    def take_first(self, field: str, candidates: Sequence[str]) -> None:
+    def assign_first(self, field: str, candidates: Sequence[str]) -> None:
         """Assign the first of the candidate columns to the field, if there are any."""
         if candidates:
-            self.take({field: candidates[0]})
+            self.assign({field: candidates[0]})
 
     def has_texts(self, column: str) -> bool:
         """Return whether the cells are more than numbers, dates and marks such as `x` and `yes`."""
         return any(
-            isinstance(value, str) and _WORD.search(value) and not is_truth(value) for value in self.cells[column]
+            isinstance(value, str) and _WORD.search(value) and not is_boolean(value) for value in self.cells[column]
         )
 
     def may_be_texts(self, column: str) -> bool:
         """Return whether the cells can be texts, even of one letter."""
         return not self.cells[column] or any(map(_may_be_text, self.cells[column]))
 
-    def most(self, column: str, fits: Callable[[Any], object]) -> bool:
+    def most_cells_match(self, column: str, fits: Callable[[Any], object]) -> bool:
         """Return whether more than half of the cells satisfy `fits`."""
         return 2 * sum(bool(fits(cell)) for cell in self.cells[column]) > len(self.cells[column])
 
-    def has_pictures(self, column: str) -> bool:
+    def has_images(self, column: str) -> bool:
         """Return whether most cells are images of a feedback project."""
-        return self.most(column, is_picture)
+        return self.most_cells_match(column, is_project_image)
 
-    def names_pictures(self, column: str) -> bool:
+    def names_image_files(self, column: str) -> bool:
         """Return whether most cells name image files, including ones that are not available here."""
-        return self.most(column, lambda cell: PICTURE_FILE.fullmatch(str(cell).strip()))
+        return self.most_cells_match(column, lambda cell: IMAGE_FILE_NAME.fullmatch(str(cell).strip()))
 
-    def differ(self, column: str) -> bool:
+    def has_distinct_cells(self, column: str) -> bool:
         """Return whether the cells are mostly distinct, as opposed to a few categories."""
         return 2 * len({str(value) for value in self.cells[column]}) >= len(self.cells[column])
 
@@ -100,7 +100,7 @@ class Table:
         """Return whether the cells are sentences rather than names or categories. Repeated template sentences count."""
         texts = [str(value).strip() for value in self.cells[column]]
         are_long = sum(map(_weighted_length, texts)) >= 12 * len(texts)
-        punctuated = sum(text.endswith(_ENDS) for text in texts)
+        punctuated = sum(text.endswith(_SENTENCE_ENDS) for text in texts)
         distinct = len(set(texts))
         are_varied = 2 * distinct > len(texts) or (distinct > 1 and 2 * punctuated > len(texts))
         return are_long and are_varied and self.has_texts(column) and not all(map(_ADDRESS.match, texts))
@@ -111,21 +111,23 @@ class Table:
 
     def names_columns(self, column: str) -> bool:
         """Return whether each cell is a column name or a tie, as when annotators name the better model."""
-        names = {plain_name(str(value)) for value in self.cells[column]} - cell_words("tie")
-        return bool(names) and names <= {*map(plain_name, self.names)}
+        names = {normalise_name(str(value)) for value in self.cells[column]} - cell_words("tie")
+        return bool(names) and names <= {*map(normalise_name, self.names)}
 
     def has_names(self, column: str) -> bool:
         """Return whether the cells are names of people rather than their messages."""
-        return self.most(column, lambda cell: _PERSON.fullmatch(str(cell).strip()))
+        return self.most_cells_match(column, lambda cell: _PERSON.fullmatch(str(cell).strip()))
 
-    def is_of_prompt(self, column: str) -> bool:
+    def annotates_prompt(self, column: str) -> bool:
         """Return whether an annotation is not about the response: `question quality`, or the stars of a review."""
         name = self.names[column]
-        return name.says("elsewhere") or (read_name(self.prompt).says("review") and not name.says("response"))
+        return name.has_meaning("elsewhere") or (
+            parse_column_name(self.prompt).has_meaning("review") and not name.has_meaning("response")
+        )
 
-    def counts_down(self, column: str) -> bool:
+    def is_lower_better(self, column: str) -> bool:
         """Return whether 1 is the best number in it, also for one of several responses: `School mark A`."""
-        return counts_down(column) or counts_down(" ".join(self.names[column].base))
+        return is_lower_better(column) or is_lower_better(" ".join(self.names[column].base))
 
     def is_serial(self, column: str) -> bool:
         """Return whether the cells are the numbers of the rows."""
@@ -134,9 +136,9 @@ class Table:
             number is not None and number == (numbers[0] or 0) + place for place, number in enumerate(numbers)
         )
 
-    def asks(self, column: str) -> bool:
+    def has_questions(self, column: str) -> bool:
         """Return whether most cells are questions."""
-        return self.most(column, lambda cell: str(cell).rstrip().endswith(("?", "？")))
+        return self.most_cells_match(column, lambda cell: str(cell).rstrip().endswith(("?", "？")))
 
 
 def _list_names(rows: Iterable[Mapping[str, Any]]) -> list[str]:
@@ -148,7 +150,7 @@ def _is_nested(value: Any) -> bool:
 
 
 def _may_be_text(value: Any) -> bool:
-    return isinstance(value, str | list) and not is_truth(value) and number_or_none(value) is None
+    return isinstance(value, str | list) and not is_boolean(value) and number_or_none(value) is None
 
 
 def _weighted_length(text: str) -> int:
@@ -156,10 +158,10 @@ def _weighted_length(text: str) -> int:
     return len(text) + 2 * sum(character > "\u2e80" for character in text)
 
 
-def value_at(row: Any, column: str) -> Any:
+def get_value_at(row: Any, column: str) -> Any:
     """Return the value of a column or a path inside one (`a.b`, `a.0`), also through JSON text. Raises KeyError."""
     if isinstance(row, str):
-        row = structure(row)
+        row = parse_structured_text(row)
     if isinstance(row, Mapping) and column in row:
         return row[column]
     name, _, rest = column.partition(".")
@@ -170,10 +172,10 @@ def value_at(row: Any, column: str) -> Any:
         inner = row.get(name)
     if inner is None:
         raise KeyError(column)
-    return value_at(inner, rest) if rest else inner
+    return get_value_at(inner, rest) if rest else inner
 
 
-def renamed(row: Any, columns: Columns, *, given: bool = False) -> Any:
+def rename_columns(row: Any, columns: Columns, *, given: bool = False) -> Any:
     """Rename a row's columns to fields, keeping the others.
 
     With `given`, a `system` column counts only if it is mapped.
@@ -181,7 +183,7 @@ def renamed(row: Any, columns: Columns, *, given: bool = False) -> Any:
     if not isinstance(row, Mapping):
         return row
     try:
-        named = {field: value_at(row, column) for field, column in columns.items()}
+        named = {field: get_value_at(row, column) for field, column in columns.items()}
     except KeyError as error:
         return RowError("missing_field", error.args[0])
     dropped = {column if column in row else column.partition(".")[0] for column in columns.values()}
@@ -190,7 +192,7 @@ def renamed(row: Any, columns: Columns, *, given: bool = False) -> Any:
     return {name: value for name, value in row.items() if name not in dropped} | named
 
 
-def as_typed(columns: Columns, rows: Sequence[Any]) -> Columns:
+def match_column_spellings(columns: Columns, rows: Sequence[Any]) -> Columns:
     """Respell the mapping's columns as in the file: users type `customer question` for `Customer Question `.
 
     They may also add notes: `Preference (1 = a, 5 = b)`.
@@ -201,7 +203,11 @@ def as_typed(columns: Columns, rows: Sequence[Any]) -> Columns:
 
 def _match_column(column: str, names: Sequence[str]) -> str:
     """Return the name that equals `column` under the strictest possible normalisation; else `column` itself."""
-    normalisations: tuple[Callable[[str], str], ...] = (str, plain_name, lambda name: plain_name(without_notes(name)))
+    normalisations: tuple[Callable[[str], str], ...] = (
+        str,
+        normalise_name,
+        lambda name: normalise_name(without_notes(name)),
+    )
     for normalise in normalisations:
         for name in names:
             if normalise(name) == normalise(column):
@@ -209,7 +215,7 @@ def _match_column(column: str, names: Sequence[str]) -> str:
     return column
 
 
-def as_option(columns: Columns) -> str:
+def format_columns_option(columns: Columns) -> str:
     """Format the mapping as a command-line option: `--columns '{prompt: question}'`."""
     plain = re.compile(r"[^\s\W][\w .-]*(?<! )|COLUMN")
     entries = []
@@ -221,7 +227,7 @@ def as_option(columns: Columns) -> str:
     return f"--columns {shlex.quote(mapping)}"
 
 
-def parse(text: str | None) -> Columns | None:
+def parse_columns_option(text: str | None) -> Columns | None:
     """Parse a mapping such as `{prompt: question, completion: reply}`; the braces are optional. Raises UserError."""
     if text is None:
         return None

@@ -12,15 +12,15 @@ from typing import Any, ClassVar, NamedTuple
 
 from dateutil.parser import parser, parserinfo  # type: ignore[import-untyped]
 
-from preftune.data.tables.names import words_in_dates
+from preftune.data.tables.names import date_words
 from preftune.data.tables.values import number_or_none
 
-_NUMBERS = re.compile(r"(?<![\d./-])(?<!\d\. )(\d{1,2})([./-]) ?(\d{1,2})\2 ?(?:\d{4}|\d\d)(?!\d)")
+_NUMERIC_DATE = re.compile(r"(?<![\d./-])(?<!\d\. )(\d{1,2})([./-]) ?(\d{1,2})\2 ?(?:\d{4}|\d\d)(?!\d)")
 """A date in numbers that ends with the year."""
 _WITHOUT_YEAR = datetime(1, 1, 1)
 
 
-class Dates(NamedTuple):
+class DateFormat(NamedTuple):
     """How a column writes its times. `day_first` is None where 5/6/2024 can be in May or in June."""
 
     day_first: bool | None = None
@@ -31,14 +31,14 @@ class Dates(NamedTuple):
         if number is not None:
             return _number_to_seconds(number)
         text = " ".join(unicodedata.normalize("NFKC", str(cell)).split())
-        numbers = _NUMBERS.search(text)
+        numbers = _NUMERIC_DATE.search(text)
         if numbers and self.day_first is None and numbers[1] != numbers[3]:
             return None
         moment: datetime | None
         try:
             moment = datetime.fromisoformat(text)
         except ValueError:
-            moment = _parsed(text, day_first=bool(numbers and self.day_first))
+            moment = _parse_datetime(text, day_first=bool(numbers and self.day_first))
         if moment is None or moment.year == _WITHOUT_YEAR.year:
             return None
         if not moment.tzinfo:
@@ -57,22 +57,22 @@ def _number_to_seconds(number: float) -> float | None:
     return None
 
 
-def dates_in(cells: Iterable[Any]) -> Dates:
+def detect_date_format(cells: Iterable[Any]) -> DateFormat:
     """Detect the date format of a column: 30.03.2025 next to 02.04.2025 shows that the day comes first."""
-    searches = (_NUMBERS.search(unicodedata.normalize("NFKC", str(cell))) for cell in cells)
+    searches = (_NUMERIC_DATE.search(unicodedata.normalize("NFKC", str(cell))) for cell in cells)
     matches = [match for match in searches if match]
     first_is_day = any(int(match[1]) > 12 for match in matches)
     second_is_day = any(int(match[3]) > 12 for match in matches)
     if first_is_day != second_is_day:
-        return Dates(first_is_day)
+        return DateFormat(first_is_day)
     if not first_is_day and matches and all(match[2] == "." for match in matches):
-        return Dates(True)
-    return Dates(None)
+        return DateFormat(True)
+    return DateFormat(None)
 
 
-def time_of(value: Any) -> float | None:
+def parse_timestamp(value: Any) -> float | None:
     """Return the Unix time of a single value; None if it is not a time or is ambiguous."""
-    return dates_in([value]).read(value)
+    return detect_date_format([value]).read(value)
 
 
 class UnclearTime(ValueError):
@@ -84,14 +84,14 @@ class UnclearTime(ValueError):
         self.two_ways = two_ways
 
 
-def order_of(times: Sequence[Any], dates: Dates) -> list[int]:
+def argsort_times(times: Sequence[Any], dates: DateFormat) -> list[int]:
     """Return the indices that sort the times. Raises UnclearTime, for 5/6/2024 only if its meaning affects the order.
 
     Equal times keep the order of the file, or the reverse order if the newest come first.
     """
     candidates = [dates]
     if dates.day_first is None:
-        candidates = [Dates(False), Dates(True)]
+        candidates = [DateFormat(False), DateFormat(True)]
     orders = []
     for candidate in candidates:
         moments = [candidate.read(time) for time in times]
@@ -107,9 +107,9 @@ def order_of(times: Sequence[Any], dates: Dates) -> list[int]:
 
 
 @cache
-def _parser() -> tuple[parser, re.Pattern[str], re.Pattern[str]]:
+def _build_parser() -> tuple[parser, re.Pattern[str], re.Pattern[str]]:
     """Return a date parser that knows the vocabulary's words, and the patterns for before and after noon."""
-    words = words_in_dates()
+    words = date_words()
 
     class _Words(parserinfo):
         MONTHS: ClassVar = [(*english, *more) for english, more in zip(parserinfo.MONTHS, words["months"], strict=True)]
@@ -122,9 +122,9 @@ def _parser() -> tuple[parser, re.Pattern[str], re.Pattern[str]]:
     return parser(_Words()), re.compile("|".join(words["before_noon"])), re.compile("|".join(words["after_noon"]))
 
 
-def _parsed(text: str, *, day_first: bool) -> datetime | None:
+def _parse_datetime(text: str, *, day_first: bool) -> datetime | None:
     """Parse free-form text as a time. A text without a year is placed in the year 1."""
-    date_parser, before_noon, after_noon = _parser()
+    date_parser, before_noon, after_noon = _build_parser()
     for half, name in ((before_noon, "AM"), (after_noon, "PM")):
         if half.search(text):
             text = f"{half.sub(' ', text)} {name}"

@@ -15,46 +15,53 @@ from preftune.data.tables.names import (
     ColumnName,
     cell_words,
     column_names,
-    counted,
-    meanings,
-    plain_name,
-    read_name,
+    normalise_name,
+    parse_column_name,
+    split_duplicate_suffix,
     without_notes,
+    word_meanings,
 )
 from preftune.data.tables.people import may_be_person
 from preftune.data.tables.values import (
-    Scale,
-    about_scales,
-    cardinal,
+    RatingScale,
+    describe_scales,
+    detect_scale,
+    is_boolean,
     is_missing,
-    is_truth,
-    label,
     number_or_none,
-    scale_of,
-    score,
+    parse_label,
+    parse_score,
+    strip_ordinal_suffix,
 )
-from preftune.data.tables.verdicts import compares, legend, names_a_response
+from preftune.data.tables.verdicts import is_comparative, names_a_response, parse_scale_legend
 
 _ATTRIBUTE = "score."
-_ABOUT = {"score": "score", "rank": "rank", "votes": "votes", "winner": "votes", "label": "label", "model": "model"}
+_FIELD_BY_ROLE = {
+    "score": "score",
+    "rank": "rank",
+    "votes": "votes",
+    "winner": "votes",
+    "label": "label",
+    "model": "model",
+}
 """The field of a per-response column, by the role of its name."""
-_VERDICTS = ("winner", "loser", "response", "text", "model", "label", "")
+_VERDICT_ROLES = ("winner", "loser", "response", "text", "model", "label", "")
 _RANKS = range(1, 101)
 _ORDER = ("order", "first_shown", "swapped")
 """Columns that say in which order the responses were shown."""
-_OF_FORMS = re.compile(r"\[([^]]+)\]\s*$")
+_GOOGLE_FORMS_ATTRIBUTE = re.compile(r"\[([^]]+)\]\s*$")
 """The attribute that Google Forms appends to a question: `How was the answer? [Accuracy]`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Judgements:
+class AnnotationColumns:
     """The annotation columns as {field: column}, the `scales` of their scores, and a notice `about` these.
 
     If there is no column with an overall score, those by attribute count: `score.accuracy`, `score.tone`.
     """
 
     columns: Mapping[str, str] = default(default_factory=dict)
-    scales: Mapping[str, Scale] = default(default_factory=dict)
+    scales: Mapping[str, RatingScale] = default(default_factory=dict)
     about: str = ""
 
     @property
@@ -62,7 +69,7 @@ class Judgements:
         """The columns by the names shown to users."""
         return {name.removeprefix(_ATTRIBUTE): column for name, column in self.columns.items()}
 
-    def added_to(self, row: Any) -> Any:
+    def add_to_row(self, row: Any) -> Any:
         """Return the row with its annotations as `label`, `score` and `rank`, or a RowError if one cannot be read."""
         if not self.columns or not isinstance(row, Mapping):
             return row
@@ -87,32 +94,36 @@ class Judgements:
         if is_missing(value):
             return None
         if name in ("label", "bad"):
-            return label(value)
+            return parse_label(value)
         if name not in self.scales:
-            return score(cardinal(value))
+            return parse_score(strip_ordinal_suffix(value))
         try:
             return self.scales[name].read(value)
         except ValueError as error:
             raise RowError("bad_score", str(error)) from None
 
 
-def of_several(table: Table, responses: Mapping[str, str]) -> None:
+def assign_comparison_columns(table: Table, responses: Mapping[str, str]) -> None:
     """Assign the columns that annotate or compare several responses, given as {side: column}."""
-    _about_each(table, responses)
-    _verdicts(table, responses)
+    _assign_per_response_columns(table, responses)
+    _assign_verdict_columns(table, responses)
 
 
-def _about_each(table: Table, responses: Mapping[str, str]) -> None:
+def _assign_per_response_columns(table: Table, responses: Mapping[str, str]) -> None:
     """Assign the columns about one response each: `Score A`, `rating of answer 2`, `GPT-4 rating`."""
     by_field = _group_per_response_columns(table, responses)
     if len(by_field.get("votes", {})) == len(responses):
         ties = [
-            column for column, name in table.free.items() if name.role in ("votes", "") and "tie" in plain_name(column)
+            column
+            for column, name in table.free.items()
+            if name.role in ("votes", "") and "tie" in normalise_name(column)
         ]
-        table.take_first("votes_tie", ties)
+        table.assign_first("votes_tie", ties)
 
     def is_yes_no_verdict(column: str) -> bool:  # `Is A better?`
-        return len(responses) == 2 and table.names[column].role == "winner" and all(map(is_truth, table.cells[column]))
+        return (
+            len(responses) == 2 and table.names[column].role == "winner" and all(map(is_boolean, table.cells[column]))
+        )
 
     for field, columns in by_field.items():
         if (
@@ -120,21 +131,21 @@ def _about_each(table: Table, responses: Mapping[str, str]) -> None:
             or all(map(is_yes_no_verdict, columns.values()))
             or field in ("score", "rank", "model", "label")
         ):
-            table.take({f"{field}_{side}": column for side, column in columns.items()})
+            table.assign({f"{field}_{side}": column for side, column in columns.items()})
 
 
 def _group_per_response_columns(table: Table, responses: Mapping[str, str]) -> dict[str, dict[str, str]]:
     """Return {field: {side: column}} for the free columns that refer to one of the responses."""
-    side_by_words = {_distinctive_words(read_name(column).words): side for side, column in responses.items()}
+    side_by_words = {_distinctive_words(parse_column_name(column).words): side for side, column in responses.items()}
     by_field: dict[str, dict[str, str]] = {}
     for column, name in table.free.items():
-        if name.denied or (name.says("against", "fact") and name.role != "model"):
+        if name.denied or (name.has_meaning("against", "fact") and name.role != "model"):
             continue
         before_than = takewhile(lambda word: word not in cell_words("than"), name.words)
         sides = [word for word in before_than if word in responses]
-        other_words = _distinctive_words(word for word in name.words if name.role not in meanings(word))
+        other_words = _distinctive_words(word for word in name.words if name.role not in word_meanings(word))
         side = sides[0] if len(sides) == 1 else side_by_words.get(other_words, "")
-        base_name, number = counted(column)
+        base_name, number = split_duplicate_suffix(column)
         repeats_per_response = {base_name, f"{base_name} ({len(responses)})"} <= table.names.keys()
         if repeats_per_response and number <= len(responses):
             side = [*responses][number - 1]
@@ -149,24 +160,24 @@ def _group_per_response_columns(table: Table, responses: Mapping[str, str]) -> d
 
 def _distinctive_words(words: Iterable[str]) -> frozenset[str]:
     """Return the words other than those for "response" and "text"."""
-    return frozenset(word for word in words if meanings(word).isdisjoint({"response", "text"}))
+    return frozenset(word for word in words if word_meanings(word).isdisjoint({"response", "text"}))
 
 
 def _per_response_field(table: Table, column: str) -> str:
     """Return what a column would say about one response, such as `score` or an attribute; "" if nothing."""
     name = table.names[column]
     if name.role == "attribute":
-        field = next((word for word in name.words if "attribute" in meanings(word)), "")
+        field = next((word for word in name.words if "attribute" in word_meanings(word)), "")
     else:
-        field = _ABOUT.get(name.role, "")
-    if not table.counts_down(column):
+        field = _FIELD_BY_ROLE.get(name.role, "")
+    if not table.is_lower_better(column):
         return field
     if field == "score" and all(number_or_none(cell) in _RANKS for cell in table.cells[column]):
         return "rank"  # ratings where 1 is the best are ranks
     return ""
 
 
-def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
+def _assign_verdict_columns(table: Table, responses: Mapping[str, str]) -> None:
     """Assign the columns that name the best or the worst response: `winner`, `Which is better?`, `Anna's choice`."""
     sides = tuple(responses)
     response_columns = tuple(responses.values())
@@ -175,18 +186,20 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
         return names_a_response(table.cells[column], sides, response_columns, digits=digits)
 
     for field in _ORDER:
-        table.take_first(field, [column for column in table.free if plain_name(column) in column_names(field)])
+        table.assign_first(field, [column for column in table.free if normalise_name(column) in column_names(field)])
     candidates = {
         column: name
         for column, name in table.free.items()
-        if name.role in _VERDICTS and not name.says("attribute", "against", "fact")
+        if name.role in _VERDICT_ROLES and not name.has_meaning("attribute", "against", "fact")
     }
     losers = [
-        column for column, name in candidates.items() if name.says("loser") or (name.denied and name.says("winner"))
+        column
+        for column, name in candidates.items()
+        if name.has_meaning("loser") or (name.denied and name.has_meaning("winner"))
     ]
-    winners = [column for column in table.free if legend(column, sides, response_columns)]
+    winners = [column for column in table.free if parse_scale_legend(column, sides, response_columns)]
     if not winners:
-        winners = [column for column, name in candidates.items() if name.says("winner") and column not in losers]
+        winners = [column for column, name in candidates.items() if name.has_meaning("winner") and column not in losers]
     winners = [
         column for column in winners if names_response(column, digits=True)
     ] or winners  # not `Explain your choice`
@@ -196,7 +209,7 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
         winners = [
             column
             for column in in_words
-            if column not in losers and any(map(compares, table.cells[column])) and names_response(column)
+            if column not in losers and any(map(is_comparative, table.cells[column])) and names_response(column)
         ]
     people = [column for column, name in table.free.items() if name.role == "annotator" and name.side]  # `Rater 2`
     if not winners and not people:
@@ -206,20 +219,20 @@ def _verdicts(table: Table, responses: Mapping[str, str]) -> None:
             if may_be_person(column) and not column[0].islower() and names_response(column)
         ]
     if len(winners) == 1:
-        table.take({"winner": winners[0]})
+        table.assign({"winner": winners[0]})
     elif len(winners + people) > 1:
-        table.take({f"winner.{column}": column for column in winners + people})
+        table.assign({f"winner.{column}": column for column in winners + people})
     if len(responses) > 2 or not winners:
-        table.take_first("loser", losers)
+        table.assign_first("loser", losers)
 
 
 def _take_strength(table: Table, winners: list[str]) -> list[str]:
     """Assign a numeric column such as `How much better?` as the strength, and return the remaining verdict columns."""
     numeric = [column for column in winners if None not in map(number_or_none, table.cells[column])]
-    strengths = [column for column in numeric if table.names[column].says("strength", "much")]
+    strengths = [column for column in numeric if table.names[column].has_meaning("strength", "much")]
     if not 0 < len(strengths) < len(winners):
         return winners
-    table.take({"strength": strengths[0]})
+    table.assign({"strength": strengths[0]})
     return [column for column in winners if column not in strengths]
 
 
@@ -228,26 +241,28 @@ def _prefer_main_verdict(table: Table, winners: list[str]) -> list[str]:
     one_word = [column for column in winners if len(table.names[column].words) == 1]
     if len(one_word) == 1:
         return one_word
-    final = [column for column in winners if table.names[column].says("final")]
+    final = [column for column in winners if table.names[column].has_meaning("final")]
     if len(final) == 1:
         return final
     return winners
 
 
-def of_one(table: Table) -> Judgements:
+def find_response_annotations(table: Table) -> AnnotationColumns:
     """Find the annotations of a single response: `score` (or `score.accuracy` ...), `rank`, and `label` or `bad`."""
     columns = {
         field: column
         for field, column in table.fields.items()
         if field.partition(".")[0] in ("rank", "bad", "label", "score")
     }
-    by_attribute = _by_attribute(table)
+    by_attribute = _find_attribute_columns(table)
     for field in ("rank", "bad", "label", "score"):
         if field in columns:
             continue
         taken = {*columns.values(), *by_attribute.values()}
         candidates = [
-            column for column, name in table.free.items() if column not in taken and _judges(table, field, column, name)
+            column
+            for column, name in table.free.items()
+            if column not in taken and _can_be_annotation(table, field, column, name)
         ]
         if candidates:
             columns[field] = min(
@@ -258,63 +273,71 @@ def of_one(table: Table) -> Judgements:
     scales = {}
     for field, column in columns.items():
         if field.startswith("score"):
-            scale = scale_of(column, table.cells[column])
+            scale = detect_scale(column, table.cells[column])
             if scale:
                 scales[field] = scale
-    about = about_scales(table.cells, {columns[field]: scale for field, scale in scales.items()})
-    return Judgements(columns, scales, about)
+    about = describe_scales(table.cells, {columns[field]: scale for field, scale in scales.items()})
+    return AnnotationColumns(columns, scales, about)
 
 
-def of_each(table: Table) -> Judgements:
+def find_shared_rating_scale(table: Table) -> AnnotationColumns:
     """Return the rating columns of several responses with their common scale; none if they are plain numbers."""
     rated = {field: column for field, column in table.fields.items() if field.startswith("score_")}
-    scale = scale_of("", [cell for column in rated.values() for cell in table.cells[column]])
-    if scale is None or scale == Scale():
-        return Judgements()
-    about = about_scales(table.cells, dict.fromkeys(rated.values(), scale))
-    return Judgements(rated, dict.fromkeys(rated, scale), about)
+    scale = detect_scale("", [cell for column in rated.values() for cell in table.cells[column]])
+    if scale is None or scale == RatingScale():
+        return AnnotationColumns()
+    about = describe_scales(table.cells, dict.fromkeys(rated.values(), scale))
+    return AnnotationColumns(rated, dict.fromkeys(rated, scale), about)
 
 
-def _by_attribute(table: Table) -> dict[str, str]:
+def _find_attribute_columns(table: Table) -> dict[str, str]:
     """Return the columns with ratings by attribute, such as `accuracy` and `tone`, if there are several."""
     rated: dict[str, str] = {}
-    for column in filterfalse(table.is_of_prompt, table.free):
-        in_brackets = _OF_FORMS.search(column)
+    for column in filterfalse(table.annotates_prompt, table.free):
+        in_brackets = _GOOGLE_FORMS_ATTRIBUTE.search(column)
         title = in_brackets[1] if in_brackets else without_notes(column)
-        words = plain_name(title).split("_")
-        name = "_".join(word for word in words if "response" not in meanings(word))  # `answer relevance`
-        if "attribute" in meanings(name) or name in column_names("attribute"):
-            scale = scale_of(column, table.cells[column])
+        words = normalise_name(title).split("_")
+        name = "_".join(word for word in words if "response" not in word_meanings(word))  # `answer relevance`
+        if "attribute" in word_meanings(name) or name in column_names("attribute"):
+            scale = detect_scale(column, table.cells[column])
             if scale and (not scale.in_words or in_brackets):  # `tone: neutral` is not a rating
                 rated[name] = column
     return rated if len(rated) > 1 else {}
 
 
-def _judges(table: Table, field: str, column: str, name: ColumnName) -> bool:
+def _can_be_annotation(table: Table, field: str, column: str, name: ColumnName) -> bool:
     """Return whether most cells can be read as `field`. Rows with other cells are later reported and dropped."""
     values = table.cells[column]
     if (
         not values
         or name.denied
-        or name.says("fact")
-        or table.is_of_prompt(column)
+        or name.has_meaning("fact")
+        or table.annotates_prompt(column)
         or name.role in ("prompt", "annotator", "time")
     ):
         return False
     if field == "rank":
-        return name.role == "rank" and table.most(column, lambda value: number_or_none(cardinal(value)) is not None)
+        return name.role == "rank" and table.most_cells_match(
+            column, lambda value: number_or_none(strip_ordinal_suffix(value)) is not None
+        )
     if field == "bad":
-        return name.says("bad") and table.most(column, is_truth)
+        return name.has_meaning("bad") and table.most_cells_match(column, is_boolean)
     if field == "label":
         return _can_be_label(table, column, name, values)
-    return name.says("score", "good") and not name.says("against") and scale_of(column, values) is not None
+    return (
+        name.has_meaning("score", "good")
+        and not name.has_meaning("against")
+        and detect_scale(column, values) is not None
+    )
 
 
 def _can_be_label(table: Table, column: str, name: ColumnName, values: Sequence[Any]) -> bool:
-    if name.says("against") or not name.says("label", "good", "winner", "score"):
+    if name.has_meaning("against") or not name.has_meaning("label", "good", "winner", "score"):
         return False
-    if "feedback" in name.words and not name.says("score") and {*map(number_or_none, values)} in ({-1}, {-1, 1}):
+    if "feedback" in name.words and not name.has_meaning("score") and {*map(number_or_none, values)} in ({-1}, {-1, 1}):
         return True
-    if name.says("score") or "feedback" in name.words:
-        return all(map(is_truth, values)) and not table.most(column, lambda value: number_or_none(value) is not None)
-    return table.most(column, is_truth)
+    if name.has_meaning("score") or "feedback" in name.words:
+        return all(map(is_boolean, values)) and not table.most_cells_match(
+            column, lambda value: number_or_none(value) is not None
+        )
+    return table.most_cells_match(column, is_boolean)

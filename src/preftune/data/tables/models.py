@@ -14,26 +14,32 @@ from pathlib import Path
 from typing import Any
 
 from preftune.data.records import Example, Response
-from preftune.data.tables.names import OF_MODEL, column_names, of_models, plain_name, read_name
-from preftune.data.tables.values import is_missing, name_in
+from preftune.data.tables.names import (
+    PROMPTFOO_COLUMN,
+    column_names,
+    model_name_pattern,
+    normalise_name,
+    parse_column_name,
+)
+from preftune.data.tables.values import clean_name, is_missing
 
 MODEL = "model"
-_FAMILIES = re.compile(f"(?:^|_)(?:{of_models('families').pattern})")
-_OF_TEAMS = of_models("teams")
-_SAYS_MORE = ("score", "rank", "votes", "label", "winner", "fact", "time", "seconds", "annotator")
+_FAMILIES = re.compile(f"(?:^|_)(?:{model_name_pattern('families').pattern})")
+_TEAM_MODEL_NAMES = model_name_pattern("teams")
+_NON_RESPONSE_ROLES = ("score", "rank", "votes", "label", "winner", "fact", "time", "seconds", "annotator")
 """Roles of columns that describe an answer, such as `gpt-4 score`."""
-_NO_NAMES = {"the", "other", "another", "alternative", "text", "image", "picture", "photo", "img"}
+_GENERIC_WORDS = {"the", "other", "another", "alternative", "text", "image", "picture", "photo", "img"}
 """Words that only tell responses apart."""
 
 
-def by_model(response: Response, model: Any) -> Response:
+def with_model_name(response: Response, model: Any) -> Response:
     """Return the response with the name of its model, if that is known and not there already."""
     if not isinstance(model, str | int) or is_missing(model) or MODEL in response.meta:
         return response
-    return replace(response, meta={**response.meta, MODEL: name_in(str(model))})
+    return replace(response, meta={**response.meta, MODEL: clean_name(str(model))})
 
 
-def model_of(response: Response) -> str | None:
+def get_model_name(response: Response) -> str | None:
     """Return the name of the response's model, if it is known."""
     name = response.meta.get(MODEL)
     return None if name is None else str(name).strip()
@@ -49,37 +55,37 @@ def with_models(row: Mapping[str, Any], responses: Sequence[Response]) -> Sequen
         models = [models] * len(responses)
     if len(models) != len(responses):
         return responses
-    return list(map(by_model, responses, models))
+    return list(map(with_model_name, responses, models))
 
 
 @lru_cache
 def _model_column(columns: tuple[str, ...]) -> str | None:
-    return next((column for column in columns if plain_name(column) in column_names("models")), None)
+    return next((column for column in columns if normalise_name(column) in column_names("models")), None)
 
 
 def without_response_words(column: str) -> str:
     """Remove words for "response" from a column name: `llama answer` gives `llama`."""
-    return "_".join(word for word in plain_name(column).split("_") if word not in column_names("response_words"))
+    return "_".join(word for word in normalise_name(column).split("_") if word not in column_names("response_words"))
 
 
-def is_model(column: str) -> bool:
+def is_model_column(column: str) -> bool:
     """Return whether a column is named after a model: `gpt-4`, `ours`, `llama answer`."""
     name = without_response_words(column)
     return bool(
-        OF_MODEL.match(column)
-        or _OF_TEAMS.fullmatch(name)
-        or (_FAMILIES.search(name) and not read_name(column).says(*_SAYS_MORE))
+        PROMPTFOO_COLUMN.match(column)
+        or _TEAM_MODEL_NAMES.fullmatch(name)
+        or (_FAMILIES.search(name) and not parse_column_name(column).has_meaning(*_NON_RESPONSE_ROLES))
     )
 
 
-def may_be_model(column: str) -> bool:
+def may_be_model_column(column: str) -> bool:
     """Return whether a response column may be named after a model, unlike `answer 2`, `other answer` and `B`."""
-    name = read_name(column)
+    name = parse_column_name(column)
     words = [word for word in without_response_words(column).split("_") if word != name.side]
-    return any(len(word) > 1 and word not in _NO_NAMES for word in words)
+    return any(len(word) > 1 and word not in _GENERIC_WORDS for word in words)
 
 
-def by_file(files: Sequence[tuple[str, Sequence[Example]]]) -> list[Example]:
+def name_models_after_files(files: Sequence[tuple[str, Sequence[Example]]]) -> list[Example]:
     """Concatenate the records of several files. Files that answer the same prompts each name a different model."""
     names = _short_names([name for name, _ in files])
     prompts_by_file = []
@@ -91,7 +97,8 @@ def by_file(files: Sequence[tuple[str, Sequence[Example]]]) -> list[Example]:
         shares_most_prompts = 2 * sum(file_counts[prompt] > 1 for prompt in prompts) > len(prompts)
         if shares_most_prompts and all(len(example.responses) == 1 for example in examples):
             examples = [
-                replace(example, responses=(by_model(example.responses[0], names[file]),)) for example in examples
+                replace(example, responses=(with_model_name(example.responses[0], names[file]),))
+                for example in examples
             ]
         named += examples
     return named

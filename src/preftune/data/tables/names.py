@@ -10,11 +10,11 @@ from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
-_CROWD = re.compile(r"\A(?:Input|Answer|INPUT|OUTPUT|ASSIGNMENT)[.:](?=[A-Za-z_])")
+_CROWDSOURCING_PREFIX = re.compile(r"\A(?:Input|Answer|INPUT|OUTPUT|ASSIGNMENT)[.:](?=[A-Za-z_])")
 """The prefix of column names in Mechanical Turk and Toloka exports."""
-OF_MODEL = re.compile(r"\A\[([^]]+)\] .*\{\{.*", re.DOTALL)
+PROMPTFOO_COLUMN = re.compile(r"\A\[([^]]+)\] .*\{\{.*", re.DOTALL)
 """promptfoo's name for a model's responses: `[openai:gpt-4o] Answer the customer: {{question}}`."""
-_AGAIN = re.compile(r"(.+) \((\d+)\)", re.DOTALL)
+_DUPLICATE_SUFFIX = re.compile(r"(.+) \((\d+)\)", re.DOTALL)
 _NUMBERING = re.compile(r"\A\s*\d+\s*[.)]\s*(?=\w)")
 """As in `2. Question`."""
 LETTERS = tuple("abcdefgh")
@@ -57,32 +57,32 @@ def _without_accents(text: str) -> str:
 
 
 @cache
-def _sections() -> Mapping[str, Mapping[str, Any]]:
+def _load_sections() -> Mapping[str, Mapping[str, Any]]:
     return tomllib.loads(Path(__file__).with_name("vocabulary.toml").read_text(encoding="utf-8"))
 
 
 @cache
 def column_names(role: str) -> tuple[str, ...]:
     """Return the whole column names listed for a role, the most specific ones first."""
-    return tuple(_sections()["columns"][role].split())
+    return tuple(_load_sections()["columns"][role].split())
 
 
-def of_models(kind: str) -> re.Pattern[str]:
+def model_name_pattern(kind: str) -> re.Pattern[str]:
     """Return a pattern for the prefixes of known model `families`, or for what `teams` call their models."""
-    return re.compile("|".join(_sections()["names"][kind].split()))
+    return re.compile("|".join(_load_sections()["names"][kind].split()))
 
 
 @cache
 def cell_words(meaning: str) -> frozenset[str]:
     """Return the words that express this meaning in a cell."""
-    return frozenset(_sections()["cells"][meaning].split())
+    return frozenset(_load_sections()["cells"][meaning].split())
 
 
 @cache
-def words_in_dates() -> Mapping[str, Any]:
+def date_words() -> Mapping[str, Any]:
     """Return the non-English words in dates by meaning. `months` has twelve entries."""
     words: dict[str, Any] = {}
-    for name, value in _sections()["dates"].items():
+    for name, value in _load_sections()["dates"].items():
         if isinstance(value, str):
             words[name] = value.split()
         else:
@@ -106,12 +106,12 @@ class _Vocabulary(NamedTuple):
 
 
 @cache
-def _vocabulary() -> _Vocabulary:
+def _load_vocabulary() -> _Vocabulary:
     meanings: dict[str, set[str]] = {}
-    for meaning, words in _sections()["meanings"].items():
+    for meaning, words in _load_sections()["meanings"].items():
         for word in words.split():
             meanings.setdefault(word, set()).add(meaning)
-    languages = {name: section for name, section in _sections().items() if len(name) == 2}
+    languages = {name: section for name, section in _load_sections().items() if len(name) == 2}
     translated = ((known, words) for section in languages.values() for known, words in section.items())
     english = {_without_accents(word): known for known, words in translated for word in words.split()}
     joined = sorted((word for word in english if word > "\u3000" and len(word) > 1), key=len, reverse=True)
@@ -123,13 +123,13 @@ def _vocabulary() -> _Vocabulary:
 
 
 @lru_cache(1 << 12)
-def plain_name(name: str) -> str:
+def normalise_name(name: str) -> str:
     """Normalise a name: translate it to English and remove case, accents, spaces and punctuation.
 
     `Response A`, `responseA`, ` response-a`, `Antwort A` and `回答A` are `response_a`.
     """
-    vocabulary = _vocabulary()
-    text = _CROWD.sub("", unicodedata.normalize("NFKC", name.strip()))
+    vocabulary = _load_vocabulary()
+    text = _CROWDSOURCING_PREFIX.sub("", unicodedata.normalize("NFKC", name.strip()))
     text = _without_accents(re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", text)).casefold()
     words = re.split(r"[\W_]+", vocabulary.joined.sub(r"_\g<0>_", text))
     return "_".join(vocabulary.translate(word) for word in words if word)
@@ -140,17 +140,17 @@ def without_notes(column: str) -> str:
     return re.sub(r"\((?!\w\)).*?\)|（(?!\w）).*?）|\[(?!\w\]).*?\]", " ", column, flags=re.DOTALL)
 
 
-def counted(column: str) -> tuple[str, int]:
+def split_duplicate_suffix(column: str) -> tuple[str, int]:
     """Return a column's name in the file and its occurrence number: `Rating (2)` is the second `Rating`."""
-    match = _AGAIN.fullmatch(column)
+    match = _DUPLICATE_SUFFIX.fullmatch(column)
     if match is None:
         return column, 1
     return match[1], int(match[2])
 
 
-def meanings(word: str) -> frozenset[str]:
+def word_meanings(word: str) -> frozenset[str]:
     """Return the meanings of an English word in a column name; none for unknown words."""
-    return _vocabulary().meanings.get(word, frozenset())
+    return _load_vocabulary().meanings.get(word, frozenset())
 
 
 class ColumnName(NamedTuple):
@@ -174,29 +174,29 @@ class ColumnName(NamedTuple):
         """The words that `Answer A` and `Answer B` have in common."""
         return tuple(word for word in self.words if word != self.side)
 
-    def says(self, *meaning: str) -> bool:
+    def has_meaning(self, *meaning: str) -> bool:
         """Return whether one of its words has one of these meanings."""
-        return any(not meanings(word).isdisjoint(meaning) for word in self.words)
+        return any(not word_meanings(word).isdisjoint(meaning) for word in self.words)
 
 
 @lru_cache(1 << 12)
-def read_name(column: str) -> ColumnName:
+def parse_column_name(column: str) -> ColumnName:
     """Parse a column name into its words, role, side and qualities."""
-    text = without_notes(_NUMBERING.sub("", OF_MODEL.sub(r"\1", column)))
+    text = without_notes(_NUMBERING.sub("", PROMPTFOO_COLUMN.sub(r"\1", column)))
     words = _split_words(text) or tuple(text.split())  # a name such as 👍 has no word characters
     side = _find_side(words)
-    content_words = [word for word in words if word != side and "filler" not in meanings(word)]
-    roles = [role for word in content_words for role in sorted(_ROLES & meanings(word))]
-    qualities = frozenset(_QUALITIES) & {meaning for word in content_words for meaning in meanings(word)}
-    denied = any("not" in meanings(word) for word in content_words)
-    unknown = tuple(word for word in content_words if not meanings(word))
+    content_words = [word for word in words if word != side and "filler" not in word_meanings(word)]
+    roles = [role for word in content_words for role in sorted(_ROLES & word_meanings(word))]
+    qualities = frozenset(_QUALITIES) & {meaning for word in content_words for meaning in word_meanings(word)}
+    denied = any("not" in word_meanings(word) for word in content_words)
+    unknown = tuple(word for word in content_words if not word_meanings(word))
     return ColumnName(words, roles[-1] if roles else "", side, qualities, denied, unknown)
 
 
 def _split_words(text: str) -> tuple[str, ...]:
     """Return the normalised words of a name, with a trailing digit as a separate word."""
     words: list[str] = []
-    for word in plain_name(text).split("_"):
+    for word in normalise_name(text).split("_"):
         match = _NUMBERED.fullmatch(word)
         if match:
             words += filter(None, match.groups())
@@ -214,5 +214,5 @@ def _find_side(words: tuple[str, ...]) -> str:
     return ""
 
 
-ATTRIBUTES = tuple(sorted(word for word, known in _vocabulary().meanings.items() if "attribute" in known))
+ATTRIBUTES = tuple(sorted(word for word, known in _load_vocabulary().meanings.items() if "attribute" in known))
 """The attributes by which a response can be rated, such as accuracy."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Self
 
-from preftune.data.tables.columns import PROMPTS, Columns, Table, as_option
-from preftune.data.tables.names import LETTERS, ColumnName, meanings, plain_name
-from preftune.data.tables.people import people_in
-from preftune.data.tables.values import counts_down, is_truth, number_or_none, scale_of
+from preftune.data.tables.columns import PROMPT_FIELDS, Columns, Table, format_columns_option
+from preftune.data.tables.names import LETTERS, ColumnName, normalise_name, word_meanings
+from preftune.data.tables.people import find_per_annotator_columns
+from preftune.data.tables.values import detect_scale, is_boolean, is_lower_better, number_or_none
 from preftune.data.tables.verdicts import names_a_response
 from preftune.language import Message, t
 
@@ -57,7 +57,7 @@ class Question(Unused):
 
     def __new__(cls, column: str, field: str, columns: Columns, first: str = "", more: str = "") -> Question:
         """Create a question. `first` is what to do before the column can be used; `more` is a further condition."""
-        to_do = t(first) if first else t("add {option}", as_option(columns))
+        to_do = t(first) if first else t("add {option}", format_columns_option(columns))
         text = t(
             "'{column}' is not used. If it is {meaning}{more}, {to_do}.", column, t(_MEANINGS[field]), t(more), to_do
         )
@@ -72,7 +72,9 @@ class Question(Unused):
         return line
 
 
-def questions(fields: Mapping[str, str], unused: Sequence[str], rows: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+def ask_about_unused_columns(
+    fields: Mapping[str, str], unused: Sequence[str], rows: Sequence[Mapping[str, Any]]
+) -> Iterator[str]:
     """Yield a notice for each unused column that seems to be about the responses. `fields` is {field: column}."""
     table = Table(rows, fields)
     sides = {
@@ -81,35 +83,39 @@ def questions(fields: Mapping[str, str], unused: Sequence[str], rows: Sequence[M
     response = next(
         (column for field, column in fields.items() if field in ("completion", "response", "output", "answer")), None
     )
-    yield from _turns(table, unused, response)
+    yield from _ask_about_conversations(table, unused, response)
     people: dict[str, dict[str, str]] = {}
     if sides or response:
-        people, is_certain = people_in(rows, fields)
+        people, is_certain = find_per_annotator_columns(rows, fields)
         if people and not is_certain:
             *others, last = people
             who = t("{names} and {last}", ", ".join(others), last)
             named = {"annotator": ", ".join(people)}
             yield Unused(
-                t("If {who} are people who judged: preftune feedback import FILE {option}.", who, as_option(named)),
+                t(
+                    "If {who} are people who judged: preftune feedback import FILE {option}.",
+                    who,
+                    format_columns_option(named),
+                ),
                 named,
             )
     annotator_columns = {column for columns in people.values() for column in columns.values()}
     for column in unused:
         if column in annotator_columns or column not in table.names or not table.cells[column]:
             continue
-        question = _question(table, column, table.names[column], sides, response)
+        question = _ask_about_column(table, column, table.names[column], sides, response)
         if question is not None:
             yield question
 
 
-def _turns(table: Table, unused: Sequence[str], response: str | None) -> Iterator[Question]:
+def _ask_about_conversations(table: Table, unused: Sequence[str], response: str | None) -> Iterator[Question]:
     """Yield a question for each column that may be a conversation id, because several prompts share a value."""
     if not table.prompt or response is None:
         return
     for column in unused:
         if (
             column in table.names
-            and table.names[column].says("conversation", "background")
+            and table.names[column].has_meaning("conversation", "background")
             and "history" not in table.names
         ):
             rows = {(str(row.get(column)), str(row.get(table.prompt))) for row in table.rows}
@@ -117,16 +123,16 @@ def _turns(table: Table, unused: Sequence[str], response: str | None) -> Iterato
                 yield Question(column, "conversation", {"user": table.prompt, "assistant": response})
 
 
-def _question(
+def _ask_about_column(
     table: Table, column: str, name: ColumnName, sides: Mapping[str, str], response: str | None
 ) -> Question | None:
     """Return the question about one unused column. `sides` are side-by-side responses, `response` is a single one."""
     if table.is_serial(column):
         return None
-    is_rating = name.says("score", "rank", "attribute", "against", "mark")
+    is_rating = name.has_meaning("score", "rank", "attribute", "against", "mark")
     if column.startswith(tuple(f"{side}_" for side in sides.values())) and not is_rating:
         return None  # `response_0_sha256` describes one response
-    prompt = {field: mapped for field, mapped in table.fields.items() if field in (*PROMPTS, "input")}
+    prompt = {field: mapped for field, mapped in table.fields.items() if field in (*PROMPT_FIELDS, "input")}
     if sides:
         question = _ask_about_comparison(table, column, sides, prompt, is_rating=is_rating)
         if question is not None:
@@ -145,7 +151,7 @@ def _question(
         return Question(column, "input", {"instruction": table.prompt, "input": column, "output": response})
     if name.role == "annotator" and not name.side:
         return Question(column, "annotator", {"annotator": column})
-    return _judgement(table, column) if response else None
+    return _ask_about_annotation(table, column) if response else None
 
 
 def _ask_about_comparison(
@@ -162,7 +168,7 @@ def _ask_about_comparison(
         return Question(column, "winner", {}, first)
     if name.side in sides and is_rating and None not in map(number_or_none, values):
         return Question(column, "score", {f"score_{name.side}": column}, more=" in which a higher number is better")
-    if name.says("score", "rank") and name.role not in ("fact", "annotator"):
+    if name.has_meaning("score", "rank") and name.role not in ("fact", "annotator"):
         return Question(column, "score", {}, t("give each response a column of its own, such as `{column} A`", column))
     if name.role in ("", "response", "text", "model") and table.is_full_of_texts(column) and sides.keys() < {*LETTERS}:
         columns = [*sides.values(), column]
@@ -175,32 +181,34 @@ def _are_ratings(values: Sequence[Any]) -> bool:
     return all((point := number_or_none(value)) is not None and abs(point) <= _MOST_POINTS for value in values)
 
 
-def _judgement(table: Table, column: str) -> Question | None:
+def _ask_about_annotation(table: Table, column: str) -> Question | None:
     """Return the question about a column that may be a score or a label of the only response."""
     name = table.names[column]
     values = table.cells[column]
     are_ratings = _are_ratings(values)
-    if name.says("score", "attribute", "against", "votes") or counts_down(column):
+    if name.has_meaning("score", "attribute", "against", "votes") or is_lower_better(column):
         first = "" if are_ratings else "write it as numbers"
         more = ""
-        if table.is_of_prompt(column):
+        if table.annotates_prompt(column):
             more = " of the response"
-        elif counts_down(column) or name.says("against"):
+        elif is_lower_better(column) or name.has_meaning("against"):
             more = " in which a higher number is better"
         return Question(column, "score", {"score": column}, first, more)
     points = {number_or_none(value) for value in values}
     has_words = None in points
     # `Status: approved`
-    has_quality_words = any(not {"good", "bad"}.isdisjoint(meanings(plain_name(str(value)))) for value in values)
-    are_booleans = all(map(is_truth, values)) and len(set(map(str, values))) > 1
-    if are_booleans and has_words and (has_quality_words or not name.says("fact")):
+    has_quality_words = any(
+        not {"good", "bad"}.isdisjoint(word_meanings(normalise_name(str(value)))) for value in values
+    )
+    are_booleans = all(map(is_boolean, values)) and len(set(map(str, values))) > 1
+    if are_booleans and has_words and (has_quality_words or not name.has_meaning("fact")):
         return Question(column, "label", {"label": column})
     is_small_scale = are_ratings and len(points) > 1 and points <= _FEW_POINTS and not points <= {0, 1}
-    if name.says("mark"):
+    if name.has_meaning("mark"):
         is_grade = is_small_scale
     else:
-        is_verbal_scale = has_words and scale_of(column, values) is not None
-        is_grade = (is_small_scale or is_verbal_scale) and not name.says("fact")
+        is_verbal_scale = has_words and detect_scale(column, values) is not None
+        is_grade = (is_small_scale or is_verbal_scale) and not name.has_meaning("fact")
     if is_grade:
         return Question(column, "score", {"score": column})
     return None

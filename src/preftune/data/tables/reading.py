@@ -10,15 +10,15 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 from preftune.data.tables import judgements
-from preftune.data.tables.columns import PROMPTS, Columns, Table, as_option
-from preftune.data.tables.models import is_model, may_be_model
-from preftune.data.tables.names import LETTERS, SIDES, ColumnName, meanings, plain_name, read_name
-from preftune.data.tables.questions import Note, Question, questions
-from preftune.data.tables.values import are_turns, structure
-from preftune.data.tables.verdicts import legend
+from preftune.data.tables.columns import PROMPT_FIELDS, Columns, Table, format_columns_option
+from preftune.data.tables.models import is_model_column, may_be_model_column
+from preftune.data.tables.names import LETTERS, SIDES, ColumnName, normalise_name, parse_column_name, word_meanings
+from preftune.data.tables.questions import Note, Question, ask_about_unused_columns
+from preftune.data.tables.values import are_turns, parse_structured_text
+from preftune.data.tables.verdicts import parse_scale_legend
 from preftune.language import t
 
-_PAIRS = (
+_QUALITY_PAIRS = (
     ("good", "bad"),
     ("good", "earlier"),
     ("good", "other"),
@@ -48,13 +48,13 @@ class TableReading:
         return [
             column
             for field, column in self.columns.items()
-            if field in PROMPTS or field == "images" or is_response(field)
+            if field in PROMPT_FIELDS or field == "images" or is_response_field(field)
         ]
 
     @property
     def format(self) -> str:
         """The format that has these fields."""
-        responses = [field for field in self.columns if is_response(field)]
+        responses = [field for field in self.columns if is_response_field(field)]
         if not responses:
             return "prompts"
         alpaca = "instruction" in self.columns
@@ -65,15 +65,17 @@ class TableReading:
         return "alpaca" if alpaca else "trl-completion"
 
     @property
-    def in_names(self) -> Mapping[str, str]:
+    def values_from_names(self) -> Mapping[str, str]:
         """Values for every row that come from column names: the models of responses, and the legend of a verdict."""
         responses = _response_columns_by_side(self.columns)
         verdict = self.verdict or self.columns.get("winner", "")
         values = {}
-        if legend(verdict, tuple(responses), tuple(responses.values())):
+        if parse_scale_legend(verdict, tuple(responses), tuple(responses.values())):
             values["winner_column"] = verdict
         for side, column in responses.items():
-            if f"model_{side}" not in self.columns and (may_be_model(column) or not read_name(column).side):
+            if f"model_{side}" not in self.columns and (
+                may_be_model_column(column) or not parse_column_name(column).side
+            ):
                 values[f"model_{side}"] = column
         return values
 
@@ -88,12 +90,12 @@ class TableReading:
         if not first or _compares_responses(self.columns) or "response_c" in self.columns:
             return ""
         # `friendly answer` and `dry answer`
-        in_words = not any(read_name(column).side or is_model(column) for column in (first, second))
-        if not (in_words or read_name(first).qualities or read_name(second).qualities):
+        in_words = not any(parse_column_name(column).side or is_model_column(column) for column in (first, second))
+        if not (in_words or parse_column_name(first).qualities or parse_column_name(second).qualities):
             return ""
-        prompt = {field: column for field, column in self.columns.items() if field in PROMPTS}
+        prompt = {field: column for field, column in self.columns.items() if field in PROMPT_FIELDS}
         options = _both_orders(prompt, first, second)
-        better, other = map(as_option, options)
+        better, other = map(format_columns_option, options)
         text = (
             "Nothing says whether {first!r} or {second!r} is better. "
             "If it is {first!r}, add {better}; if it is {second!r}, add {other}."
@@ -102,18 +104,18 @@ class TableReading:
 
     def is_complete(self, *, prompts: bool) -> bool:
         """Return whether it has a prompt and, unless only `prompts` are needed, a response and no unclear columns."""
-        if PROMPTS.isdisjoint(self.columns):
+        if PROMPT_FIELDS.isdisjoint(self.columns):
             return False
-        return prompts or (not self.unclear and any(map(is_response, self.columns)))
+        return prompts or (not self.unclear and any(map(is_response_field, self.columns)))
 
 
-_JUDGED = frozenset({"winner", "loser", "score", "rank", "votes", "label"})
+_ANNOTATION_KINDS = frozenset({"winner", "loser", "score", "rank", "votes", "label"})
 
 
 def _compares_responses(columns: Columns) -> bool:
     """Return whether the mapping has a verdict, or annotations of several responses. A single rating compares none."""
     counts = Counter(field.partition("_")[0].partition(".")[0] for field in columns)
-    for kind in _JUDGED:
+    for kind in _ANNOTATION_KINDS:
         needed = 2 if kind in ("score", "rank", "label") else 1
         if counts[kind] >= needed:
             return True
@@ -136,17 +138,17 @@ def read_table(rows: Sequence[Mapping[str, Any]], named: Columns) -> TableReadin
     table = Table(rows, named)
     if not named:
         system = [column for column, name in table.free.items() if name.words in (("system",), ("system", "prompt"))]
-        table.take_first("system", system)
+        table.assign_first("system", system)
     find_responses(table)
     find_prompt(table)
-    if not any(map(is_response, table.fields)):
+    if not any(map(is_response_field, table.fields)):
         _find_the_only_response(table)
-    images = [column for column in table.free if table.has_pictures(column)]
-    if len(images) == 1 and any(map(is_response, table.fields)):
-        table.take({"images": images[0]})  # an image next to a question and its answers belongs to the question
+    images = [column for column in table.free if table.has_images(column)]
+    if len(images) == 1 and any(map(is_response_field, table.fields)):
+        table.assign({"images": images[0]})  # an image next to a question and its answers belongs to the question
     sides = _response_columns_by_side(table.fields)
     if sides:
-        judgements.of_several(table, sides)
+        judgements.assign_comparison_columns(table, sides)
     if named or sides:
         return TableReading(table.fields)
     unclear = [
@@ -155,19 +157,19 @@ def read_table(rows: Sequence[Mapping[str, Any]], named: Columns) -> TableReadin
     return TableReading(table.fields, tuple(unclear))
 
 
-def is_response(field: str) -> bool:
+def is_response_field(field: str) -> bool:
     """Return whether a field holds the text of a response."""
     return field in ("completion", "output", "chosen", "rejected") or field.startswith("response_")
 
 
 @lru_cache
-def side_by_side(columns: tuple[str, ...]) -> tuple[Columns, Columns]:
+def find_side_by_side_columns(columns: tuple[str, ...]) -> tuple[Columns, Columns]:
     """Return the side-by-side response columns and their model columns as {side: column}, from the names alone."""
     table = Table([dict.fromkeys(columns, "a text")], {})
-    responses = _by_side(table) or {}
-    table.take({f"response_{side}": column for side, column in responses.items()})
+    responses = _find_responses_by_side(table) or {}
+    table.assign({f"response_{side}": column for side, column in responses.items()})
     if responses:
-        judgements.of_several(table, responses)
+        judgements.assign_comparison_columns(table, responses)
     models = {side: table.fields.get(f"model_{side}") for side in responses}
     return responses, {side: column for side, column in models.items() if column}
 
@@ -176,7 +178,9 @@ def looks_like_a_row(columns: Sequence[str]) -> bool:
     """Return whether the column names look like a data row: a question, or whole sentences."""
     # `No.` and `Cust. no.` are names.
     has_sentence = any(re.search(r"[?!。？！]\s*$|\s\S+\s\S+\.\s*$", name) for name in columns[:2])
-    return (has_sentence or any(len(name) > 60 for name in columns)) and not side_by_side(tuple(columns))[0]
+    return (has_sentence or any(len(name) > 60 for name in columns)) and not find_side_by_side_columns(tuple(columns))[
+        0
+    ]
 
 
 # --- responses --------------------------------------------------------------------------------------------------------
@@ -184,28 +188,28 @@ def looks_like_a_row(columns: Sequence[str]) -> bool:
 
 def find_responses(table: Table) -> None:
     """Assign several response columns: by side, by the names in a verdict, by model, or as better and worse."""
-    if any(map(is_response, table.fields)):
+    if any(map(is_response_field, table.fields)):
         return
     in_verdicts: set[str] = set()
     for column in filter(table.names_columns, table.free):
-        in_verdicts |= {plain_name(str(cell)) for cell in table.cells[column]}
+        in_verdicts |= {normalise_name(str(cell)) for cell in table.cells[column]}
     several = [
-        column for column in table.free if plain_name(column) in in_verdicts or _has_model_responses(table, column)
+        column for column in table.free if normalise_name(column) in in_verdicts or _has_model_responses(table, column)
     ]
-    if by_side := _by_side(table):
-        table.take({f"response_{side}": column for side, column in by_side.items()})
+    if by_side := _find_responses_by_side(table):
+        table.assign({f"response_{side}": column for side, column in by_side.items()})
     elif 1 < len(several) <= len(LETTERS):
-        table.take({f"response_{letter}": column for letter, column in zip(LETTERS, several, strict=False)})
+        table.assign({f"response_{letter}": column for letter, column in zip(LETTERS, several, strict=False)})
     else:
-        _better_and_worse(table)
+        _assign_chosen_and_rejected(table)
 
 
 def _has_model_responses(table: Table, column: str) -> bool:
     role = table.names[column].role
-    return role in ("", "response", "text", "model") and is_model(column) and table.has_texts(column)
+    return role in ("", "response", "text", "model") and is_model_column(column) and table.has_texts(column)
 
 
-def _by_side(table: Table) -> dict[str, str] | None:
+def _find_responses_by_side(table: Table) -> dict[str, str] | None:
     """Find columns that differ only in a letter or a number: `Answer A` and `Answer B`, `Draft 1` and `Draft 2`."""
     groups: dict[tuple[str, ...], dict[str, str]] = {}
     for column, name in table.free.items():
@@ -213,7 +217,7 @@ def _by_side(table: Table) -> dict[str, str] | None:
             groups.setdefault(name.base, {}).setdefault(name.side, column)
     ranked = []
     for group in groups.values():
-        priority = _are_responses(table, group)
+        priority = _response_group_priority(table, group)
         if priority is not None:
             ranked.append((priority, group))
     if not ranked:
@@ -223,7 +227,7 @@ def _by_side(table: Table) -> dict[str, str] | None:
     return {side: group[side] for side in order[: len(group)]}
 
 
-def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
+def _response_group_priority(table: Table, group: Mapping[str, str]) -> int | None:
     """Return how clearly a group of columns holds responses, with 0 as the clearest; None if it does not."""
     if len(group) < 2 or not any(set(order[: len(group)]) == set(group) for order in SIDES):
         return None
@@ -231,7 +235,7 @@ def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
     texts = all(map(table.may_be_texts, group.values()))
     if name.role == "response" and not name.qualities:
         return 0
-    if (name.role == "text" and texts) or (not name.role and all(map(table.names_pictures, group.values()))):
+    if (name.role == "text" and texts) or (not name.role and all(map(table.names_image_files, group.values()))):
         return 1
     if any(
         name.role == "response" and not name.side and table.has_texts(column) for column, name in table.free.items()
@@ -239,9 +243,9 @@ def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
         return None  # letters beside an answer are something else
     some_texts = any(map(table.may_be_texts, group.values()))
     if name.role == "model":
-        is_model_output = all(map(table.differ, group.values()))
+        is_model_output = all(map(table.has_distinct_cells, group.values()))
     else:
-        is_model_output = name.says("assistant")
+        is_model_output = name.has_meaning("assistant")
     if some_texts and is_model_output:
         return 2
     if some_texts and not name.base:
@@ -251,36 +255,38 @@ def _are_responses(table: Table, group: Mapping[str, str]) -> int | None:
     return None
 
 
-def _better_and_worse(table: Table) -> None:
+def _assign_chosen_and_rejected(table: Table) -> None:
     """Assign two response columns: as chosen and rejected if their names say which is better, else side by side."""
     qualities = {}
     for column in table.free:
-        quality = _quality(table, column)
+        quality = _response_quality(table, column)
         if quality is not None:
             qualities[column] = quality
-    if len(qualities) != 2 or not _prompts(table, qualities):
+    if len(qualities) != 2 or not _find_prompt_candidates(table, qualities):
         return
     if {*qualities.values()} == {"good", ""}:
         return  # a `correct answer` next to an `answer` may be the solution
     first, second = qualities
-    if (qualities[first], qualities[second]) in _PAIRS:
-        table.take({"chosen": first, "rejected": second})
-    elif (qualities[second], qualities[first]) in _PAIRS:
-        table.take({"chosen": second, "rejected": first})
+    if (qualities[first], qualities[second]) in _QUALITY_PAIRS:
+        table.assign({"chosen": first, "rejected": second})
+    elif (qualities[second], qualities[first]) in _QUALITY_PAIRS:
+        table.assign({"chosen": second, "rejected": first})
     else:
-        table.take({"response_a": first, "response_b": second})
+        table.assign({"response_a": first, "response_b": second})
 
 
-def _quality(table: Table, column: str) -> str | None:
+def _response_quality(table: Table, column: str) -> str | None:
     """Return the quality that a column's name gives its responses ("" for none); None if it holds no responses."""
     name = table.names[column]
-    if name.role not in ("response", "text", "winner", "loser", "label", "") or (name.qualities and name.says("model")):
+    if name.role not in ("response", "text", "winner", "loser", "label", "") or (
+        name.qualities and name.has_meaning("model")
+    ):
         return None
     if not table.has_texts(column) or table.names_columns(column) or not (name.qualities or name.role == "response"):
         return None
-    if name.says("reference", "which"):
+    if name.has_meaning("reference", "which"):
         return None  # the right answer, to compare with, or a verdict
-    if name.role in ("winner", "label") and not table.differ(column):
+    if name.role in ("winner", "label") and not table.has_distinct_cells(column):
         return None  # a few words that say which response is better
     qualities = name.qualities & {"good", "bad"} or name.qualities  # a `new good answer` is good
     if name.denied:
@@ -292,18 +298,22 @@ def _quality(table: Table, column: str) -> str | None:
 
 def _find_the_only_response(table: Table) -> None:
     """Assign the response column of a table with one response per row, by the first heuristic that matches."""
-    asked = read_name(table.fields.get("prompt", "")).words
-    is_chat = bool(asked) and all("user" in meanings(word) for word in asked)
+    asked = parse_column_name(table.fields.get("prompt", "")).words
+    is_chat = bool(asked) and all("user" in word_meanings(word) for word in asked)
     heuristics: tuple[Callable[[str, ColumnName], bool], ...] = (
-        lambda column, name: name.role == "response" and bool(table.cells[column]) and not name.says("reference"),
+        lambda column, name: (
+            name.role == "response" and bool(table.cells[column]) and not name.has_meaning("reference")
+        ),
         lambda column, name: name.words == ("a",) and asked == ("q",),
         lambda column, name: (
-            name.role in ("text", "") and _speaks(table, column) and (is_chat or table.has_sentences(column))
+            name.role in ("text", "")
+            and _has_assistant_text(table, column)
+            and (is_chat or table.has_sentences(column))
         ),
         lambda column, name: name.role == "text" and table.has_texts(column),
         lambda column, name: name.role == "winner" and table.has_sentences(column),
-        lambda column, name: is_model(column) and table.has_sentences(column),
-        lambda column, name: table.has_pictures(column),
+        lambda column, name: is_model_column(column) and table.has_sentences(column),
+        lambda column, name: table.has_images(column),
     )
     candidates: list[str] = []
     for fits in heuristics:
@@ -315,12 +325,14 @@ def _find_the_only_response(table: Table) -> None:
         candidates = [column for column in candidates if not names[column].unknown and not names[column].qualities]
     if len(candidates) == 1:
         field = "output" if "instruction" in table.fields else "completion"
-        table.take({field: candidates[0]})
+        table.assign({field: candidates[0]})
 
 
-def _speaks(table: Table, column: str) -> bool:
+def _has_assistant_text(table: Table, column: str) -> bool:
     """Return whether a column holds an assistant's messages. A column `Agent` may hold staff names instead."""
-    return table.names[column].says("assistant") and not (table.names[column].says("staff") and table.has_names(column))
+    return table.names[column].has_meaning("assistant") and not (
+        table.names[column].has_meaning("staff") and table.has_names(column)
+    )
 
 
 # --- the prompt -------------------------------------------------------------------------------------------------------
@@ -334,29 +346,31 @@ def find_prompt(table: Table) -> None:
         name.words[0]: column for column, name in table.free.items() if name.words in (("instruction",), ("input",))
     }
     if len(parts) == 2:
-        table.take(parts)
+        table.assign(parts)
         return
-    candidates = _prompts(table, ())
+    candidates = _find_prompt_candidates(table, ())
     if len(candidates) == 1:
-        table.take({"prompt": candidates[0]})
+        table.assign({"prompt": candidates[0]})
 
 
-def _prompts(table: Table, without: Iterable[str]) -> list[str]:
+def _find_prompt_candidates(table: Table, without: Iterable[str]) -> list[str]:
     """Return the likeliest prompt columns: by name, or else by their cells."""
     free = {column: name for column, name in table.free.items() if column not in without and table.may_be_texts(column)}
     spoken = ["text"]
-    if any(_speaks(table, column) for column in table.names):
+    if any(_has_assistant_text(table, column) for column in table.names):
         spoken.append("")
     by_name = [
-        column for column, name in free.items() if name.role == "prompt" or (name.role in spoken and name.says("user"))
+        column
+        for column, name in free.items()
+        if name.role == "prompt" or (name.role in spoken and name.has_meaning("user"))
     ]
-    plain = [column for column, name in free.items() if name.role == "text" and not name.says("assistant")]
+    plain = [column for column, name in free.items() if name.role == "text" and not name.has_meaning("assistant")]
     asking = [
         column
         for column, name in free.items()
-        if name.role in ("", "text") and len(table.cells[column]) > 2 and table.asks(column)
+        if name.role in ("", "text") and len(table.cells[column]) > 2 and table.has_questions(column)
     ]
-    images = [column for column in free if table.has_pictures(column)]
+    images = [column for column in free if table.has_images(column)]
     background = [column for column, name in free.items() if name.role == "background" and table.has_sentences(column)]
     alone = [
         column
@@ -364,7 +378,7 @@ def _prompts(table: Table, without: Iterable[str]) -> list[str]:
         if len(table.names) == 1 and table.has_texts(column) and not looks_like_a_row([column])
     ]
     candidates = by_name or asking or plain or background or images or alone
-    with_questions = [column for column in candidates if table.asks(column)]
+    with_questions = [column for column in candidates if table.has_questions(column)]
     if len(with_questions) == 1:
         return with_questions
     return candidates
@@ -373,7 +387,7 @@ def _prompts(table: Table, without: Iterable[str]) -> list[str]:
 # --- suggestions for unclear tables -----------------------------------------------------------------------------------
 
 
-def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
+def suggest_column_options(rows: Sequence[Mapping[str, Any]]) -> str:
     """Suggest `--columns` options, the likeliest first. `COLUMN` is a placeholder for the user to fill in."""
     flat_rows = [_flatten_row(row) for row in rows]
     table = Table(flat_rows, {})
@@ -383,33 +397,35 @@ def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
     free = {
         column: name
         for column, name in free.items()
-        if not (name.says("user", "assistant") and table.has_names(column))
+        if not (name.has_meaning("user", "assistant") and table.has_names(column))
     }
     top_level = {column: name for column, name in free.items() if "." not in column}
     long_texts = [column for column in top_level if table.is_full_of_texts(column)]
     short_texts = [column for column, name in top_level.items() if not name.role and table.has_texts(column)]
-    if table.fields.keys().isdisjoint(PROMPTS):
+    if table.fields.keys().isdisjoint(PROMPT_FIELDS):
         likely = _guess_prompt_columns(table, long_texts, short_texts)
-        table.take_first("prompt", [*likely, _first_with_role(free, "background")])
+        table.assign_first("prompt", [*likely, _first_with_role(free, "background")])
     with_prompt = [row for row, flat in zip(rows, flat_rows, strict=True) if table.prompt in flat]
     if 0 < len(with_prompt) < len(rows):  # the others are events of another kind
-        return f"{proposals(with_prompt)} --on-error skip"
-    if any(map(is_response, table.fields)):
-        return _with_judgements(table, rows)
+        return f"{suggest_column_options(with_prompt)} --on-error skip"
+    if any(map(is_response_field, table.fields)):
+        return _option_with_annotation(table, rows)
     texts = [column for column in long_texts if column not in table.fields.values()]
     texts = texts or [column for column in short_texts if column not in table.fields.values()]
     if not 1 < len(texts) <= len(LETTERS):
         likely = [column for column, name in top_level.items() if name.role == "response"]
         likely += texts
         likely += [
-            column for column, name in free.items() if name.says("response") and column.endswith((".text", ".content"))
+            column
+            for column, name in free.items()
+            if name.has_meaning("response") and column.endswith((".text", ".content"))
         ]
-        table.take_first("completion", [*likely, _first_with_role(free, "response", "reference", "label")])
-        return _with_judgements(table, rows)
+        table.assign_first("completion", [*likely, _first_with_role(free, "response", "reference", "label")])
+        return _option_with_annotation(table, rows)
     first, second = texts[:2]
-    better, other = map(as_option, _both_orders(table.fields, first, second))
-    table.take({f"response_{letter}": column for letter, column in zip(LETTERS, texts, strict=False)})
-    option = _with_judgements(table, rows)
+    better, other = map(format_columns_option, _both_orders(table.fields, first, second))
+    table.assign({f"response_{letter}": column for letter, column in zip(LETTERS, texts, strict=False)})
+    option = _option_with_annotation(table, rows)
     if len(texts) > 2:
         return option
     more = ", or if {first!r} has the better responses {option}, or if it is {second!r} {other}"
@@ -419,7 +435,7 @@ def proposals(rows: Sequence[Mapping[str, Any]]) -> str:
 def _flatten_row(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return the row's numbers, and all its nested texts by their paths."""
     numbers = {name: value for name, value in row.items() if isinstance(value, int | float)}
-    return numbers | dict(_texts(row))
+    return numbers | dict(_iter_nested_texts(row))
 
 
 def _first_with_role(names: Mapping[str, ColumnName], *roles: str) -> str:
@@ -431,7 +447,7 @@ def _guess_prompt_columns(table: Table, long_texts: list[str], short_texts: list
     candidates = long_texts
     if not candidates and not table.fields:
         candidates = short_texts
-    with_questions = [column for column in candidates if table.asks(column)]
+    with_questions = [column for column in candidates if table.has_questions(column)]
     if with_questions:
         return with_questions
     if len(candidates) > 1 or table.fields:
@@ -439,32 +455,32 @@ def _guess_prompt_columns(table: Table, long_texts: list[str], short_texts: list
     return []  # the only text is more likely the response
 
 
-def _with_judgements(table: Table, rows: Sequence[Mapping[str, Any]]) -> str:
+def _option_with_annotation(table: Table, rows: Sequence[Mapping[str, Any]]) -> str:
     """Format the table's mapping as an option, adding an annotation column if exactly one is plausible."""
-    prompt = {field: column for field, column in table.fields.items() if field in PROMPTS}
+    prompt = {field: column for field, column in table.fields.items() if field in PROMPT_FIELDS}
     columns = {**prompt, **table.fields}
     if "COLUMN" in table.fields.values():
-        return as_option(columns)
+        return format_columns_option(columns)
     annotations = [
         line
-        for line in questions(table.fields, list(table.free), rows)
+        for line in ask_about_unused_columns(table.fields, list(table.free), rows)
         if isinstance(line, Question)
         and line.columns
         and line.field in ("winner", "score", "label")
-        and not table.is_of_prompt(line.column)
+        and not table.annotates_prompt(line.column)
     ]
     if len(annotations) == 1:
         columns.update(annotations[0].columns)
-    return as_option(columns)
+    return format_columns_option(columns)
 
 
-def _texts(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, str]]:
+def _iter_nested_texts(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, str]]:
     """Yield (path, text) for all texts of a row, also inside JSON text.
 
     Only the first item of a list is visited. A conversation counts as one text, that of its last turn.
     """
     if path and isinstance(value, str):
-        parsed = structure(value)
+        parsed = parse_structured_text(value)
         if isinstance(parsed, Mapping):
             value = parsed
     if are_turns(value) and path:
@@ -474,9 +490,9 @@ def _texts(value: Any, path: str = "", depth: int = 0) -> Iterator[tuple[str, st
     elif isinstance(value, Mapping) and depth < 4:
         for name, inner in value.items():
             if name not in ("role", "from"):
-                yield from _texts(inner, f"{path}.{name}" if path else str(name), depth + 1)
+                yield from _iter_nested_texts(inner, f"{path}.{name}" if path else str(name), depth + 1)
     elif isinstance(value, list) and value and depth < 4:
-        yield from _texts(value[0], f"{path}.0", depth + 1)
+        yield from _iter_nested_texts(value[0], f"{path}.0", depth + 1)
 
 
 # --- forms with a question in each column: Hi? A: Hello! B: Go. -------------------------------------------------------
@@ -500,13 +516,13 @@ class FormQuestion(NamedTuple):
         }
 
 
-def questions_in(columns: Iterable[str]) -> Mapping[str, FormQuestion]:
+def find_form_questions(columns: Iterable[str]) -> Mapping[str, FormQuestion]:
     """Return the columns whose names are questions with responses to choose from."""
-    parsed = {name: _question(name) for name in columns}
+    parsed = {name: _parse_form_question(name) for name in columns}
     return {name: question for name, question in parsed.items() if question is not None}
 
 
-def _question(name: str) -> FormQuestion | None:
+def _parse_form_question(name: str) -> FormQuestion | None:
     options = list(_OPTION.finditer(name))
     if len(options) < 2:
         return None
@@ -519,7 +535,7 @@ def _question(name: str) -> FormQuestion | None:
     )
 
 
-def as_votes(row: Mapping[str, Any], questions: Mapping[str, FormQuestion]) -> list[dict[str, Any]]:
+def form_row_to_votes(row: Mapping[str, Any], questions: Mapping[str, FormQuestion]) -> list[dict[str, Any]]:
     """Split one respondent's row into one vote per question."""
     others = {name: value for name, value in row.items() if name not in questions}
     return [{**others, **question.row, "choice": row.get(name)} for name, question in questions.items()]

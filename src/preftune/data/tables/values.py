@@ -12,16 +12,16 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from preftune.data.reasons import RowError
-from preftune.data.tables.names import cell_words, plain_name
+from preftune.data.tables.names import cell_words, normalise_name
 from preftune.language import listed, t
 
 _MISSING = {"", *cell_words("missing")}
 _NUMPY = re.compile(r"\barray\((\[.*?\])(?:, dtype=\w+)?\)", re.DOTALL)
 _LONGEST_LIST = 10_000_000
 _STARS = re.compile(r"\s*(?:[★⭐]\uFE0F?)+☆*\s*")
-PICTURE = re.compile(r"(?<![\w/.-])pictures/([0-9a-f]{64})\.webp(?![\w/-])")
+PROJECT_IMAGE = re.compile(r"(?<![\w/.-])pictures/([0-9a-f]{64})\.webp(?![\w/-])")
 """The path of an image in a feedback project, relative to the records."""
-PICTURE_FILE = re.compile(r"\S+\.(?:png|jpe?g|jfif|webp|gif|bmp|tiff?|avif|hei[cf])(?:[?#]\S*)?", re.IGNORECASE)
+IMAGE_FILE_NAME = re.compile(r"\S+\.(?:png|jpe?g|jfif|webp|gif|bmp|tiff?|avif|hei[cf])(?:[?#]\S*)?", re.IGNORECASE)
 """The file name or URL of any image."""
 _AMOUNT = re.compile(r"\s*[+-]?\d+(?:[.,]\d+)?(\s*(?:%|/\s*\d+|(?:out )?of \d+|[^\W\d_]{2,})?)\s*")
 
@@ -35,14 +35,14 @@ class DecimalComma(str):
     __slots__ = ()
 
 
-def name_in(cell: str) -> str:
+def clean_name(cell: str) -> str:
     """Normalise the name of a person, model or source: macOS and spreadsheets encode `é` and spaces in several ways."""
     return " ".join(unicodedata.normalize("NFC", cell).split())
 
 
-def is_picture(value: Any) -> bool:
+def is_project_image(value: Any) -> bool:
     """Return whether a cell holds an image of a feedback project, and nothing else."""
-    return isinstance(value, str) and PICTURE.fullmatch(value) is not None
+    return isinstance(value, str) and PROJECT_IMAGE.fullmatch(value) is not None
 
 
 def are_turns(value: Any) -> bool:
@@ -61,7 +61,7 @@ def is_missing(value: Any) -> bool:
     return value is None or (isinstance(value, str) and value.strip().lower() in _MISSING)
 
 
-def number(value: Any) -> float | None:
+def parse_number(value: Any) -> float | None:
     """Parse a finite number, also from text; None if it is missing.
 
     Raises ValueError, also for the ambiguous `1,500`.
@@ -104,26 +104,26 @@ def _normalise_number_text(cell: str) -> str:
 def number_or_none(value: Any) -> float | None:
     """Return the value if it is a finite number, also as text."""
     try:
-        return number(value)
+        return parse_number(value)
     except ValueError:
         return None
 
 
-def unit(values: Iterable[Any]) -> str:
+def find_common_unit(values: Iterable[Any]) -> str:
     """Return the unit that all cells share: `/5` in `4/5`, `%` in `80%`. Empty if it differs: 4/5 is not 4/10."""
     cells = [_AMOUNT.fullmatch(str(value)) for value in values if not is_missing(value)]
     units = {cell[1] if cell else "" for cell in cells}
     return units.pop() if len(units) == 1 else ""
 
 
-def cardinal(value: Any) -> Any:
+def strip_ordinal_suffix(value: Any) -> Any:
     """Turn ranks such as `1st` and `1.` into `1`. Other values are unchanged."""
     if not isinstance(value, str):
         return value
     return re.sub(r"^\s*(\d+)(?:st|nd|rd|th|\.)\s*$", r"\1", value)
 
 
-def truth(value: Any) -> bool | None:
+def parse_boolean(value: Any) -> bool | None:
     """Parse yes or no in several languages and spellings; None if it is missing. Raises ValueError."""
     word = str(value).strip().lower()
     if word in ("-1", "-1.0"):  # a thumb down; below, the minus sign would be stripped as a separator
@@ -136,15 +136,15 @@ def truth(value: Any) -> bool | None:
     raise ValueError(f"{value!r} is neither yes nor no")
 
 
-def is_truth(value: Any) -> bool:
+def is_boolean(value: Any) -> bool:
     """Return whether the value says yes or no."""
     try:
-        return truth(value) is not None
+        return parse_boolean(value) is not None
     except ValueError:
         return False
 
 
-def structure(text: str) -> Any:
+def parse_structured_text(text: str) -> Any:
     """Parse a list or mapping written as JSON, or as Python and NumPy print it; return None for other text."""
     if not text.lstrip().startswith(("[", "{", "array(")) or len(text) > _LONGEST_LIST:
         return None
@@ -162,18 +162,18 @@ def structure(text: str) -> Any:
     return parsed if isinstance(parsed, list | dict) else None
 
 
-def score(value: Any) -> float | None:
+def parse_score(value: Any) -> float | None:
     """Parse a score from a number or text; None (not annotated) for null and "N/A". Raises RowError."""
     try:
-        return number(value)
+        return parse_number(value)
     except ValueError as error:
         raise RowError("bad_score", str(error)) from None
 
 
-def label(value: Any) -> bool:
+def parse_label(value: Any) -> bool:
     """Parse a label from true or false, yes or no, 1 or 0, also as text. Raises RowError."""
     try:
-        parsed = truth(value)
+        parsed = parse_boolean(value)
     except ValueError:
         parsed = None
     if parsed is None:
@@ -184,7 +184,7 @@ def label(value: Any) -> bool:
 # --- rating (Likert) scales: numbers with a unit or a word, words alone, and numbers where 1 is the best --------------
 
 _DEGREES = {
-    plain_name(word): degree
+    normalise_name(word): degree
     for degree, meaning in ((2.0, "excellent"), (1.0, "good"), (0.0, "middle"), (-1.0, "bad"), (-2.0, "terrible"))
     for word in cell_words(meaning)
 }
@@ -202,12 +202,12 @@ _DOWNWARDS = re.compile(
 )
 
 
-def counts_down(name: str) -> bool:
+def is_lower_better(name: str) -> bool:
     """Return whether a column name says that 1 is best: `Rating (1 = best, 5 = worst)`, or German school marks."""
     return _DOWNWARDS.search(name) is not None
 
 
-class Scale(NamedTuple):
+class RatingScale(NamedTuple):
     """How the cells of a column are converted to numbers where higher is better."""
 
     unit: str = ""
@@ -221,35 +221,35 @@ class Scale(NamedTuple):
         if is_missing(cell):
             return None
         if self.in_words:
-            return _points(str(cell))
+            return _words_to_points(str(cell))
         if isinstance(cell, str):
             with_words = _WITH_WORDS.fullmatch(cell)
             if with_words:
                 cell = with_words[1]
             elif self.unit:
                 cell = cell.rstrip().removesuffix(self.unit)
-        points = number(cell)
+        points = parse_number(cell)
         if self.worst is None or points is None:
             return points
         if not 1 <= points <= self.worst:
             raise ValueError(f"{cell!r} is not from 1 to {self.worst}")
         return self.worst + 1 - points
 
-    def reads(self, cell: Any) -> bool:
+    def can_read(self, cell: Any) -> bool:
         """Return whether the cell has points."""
         with suppress(ValueError):
             return self.read(cell) is not None
         return False
 
 
-def about_scales(rated: Mapping[str, Sequence[Any]], scales: Mapping[str, Scale]) -> str:
+def describe_scales(rated: Mapping[str, Sequence[Any]], scales: Mapping[str, RatingScale]) -> str:
     """Return a notice if the scores differ from the numbers in the file. `rated` has the cells of each column."""
     text = "In {column!r} 1 is the best, so it counts as {worst}, and {worst} as 1."
     lines = [t(text, column, scale.worst) for column, scale in scales.items() if scale.worst]
     in_words = {column: scale for column, scale in scales.items() if scale.in_words}
     points = {}
     for column, scale in in_words.items():
-        for cell in filter(scale.reads, rated[column]):
+        for cell in filter(scale.can_read, rated[column]):
             points[str(cell).strip()] = scale.read(cell) or 0
     words = ", ".join(f"{word} {points[word]:g}" for word in sorted(points, key=lambda word: points[word]))
     if words:
@@ -257,33 +257,33 @@ def about_scales(rated: Mapping[str, Sequence[Any]], scales: Mapping[str, Scale]
     return listed(lines, " ")
 
 
-def scale_of(column: str, cells: Sequence[Any]) -> Scale | None:
+def detect_scale(column: str, cells: Sequence[Any]) -> RatingScale | None:
     """Detect a column's scale: most cells are numbers, or all are rating words. None if there is no clear scale."""
     worst = None
-    if counts_down(column):
-        worst = _worst(column)
+    if is_lower_better(column):
+        worst = _find_worst_rating(column)
         if worst is None:
             return None
-    numeric = Scale(unit(cells), worst=worst)
-    if 2 * sum(map(numeric.reads, cells)) > len(cells):
+    numeric = RatingScale(find_common_unit(cells), worst=worst)
+    if 2 * sum(map(numeric.can_read, cells)) > len(cells):
         return numeric
-    verbal = Scale(in_words=True)
-    if cells and all(map(verbal.reads, cells)):
+    verbal = RatingScale(in_words=True)
+    if cells and all(map(verbal.can_read, cells)):
         return verbal
     return None
 
 
-def _worst(column: str) -> int | None:
+def _find_worst_rating(column: str) -> int | None:
     """Return the highest number of a scale where 1 is the best, from the column's name."""
     numbers = [int(digits) for digits in re.findall(r"\d+", column) if int(digits) <= _MOST]  # others are years
     if not numbers:
-        return _SCHOOL_MARKS if plain_name(column) == "schulnote" else None
+        return _SCHOOL_MARKS if normalise_name(column) == "schulnote" else None
     return max(numbers) if max(numbers) > 1 else None
 
 
-def _points(text: str) -> float:
+def _words_to_points(text: str) -> float:
     """Convert words such as `very good` and `not at all helpful` to 1 to 5 points. Raises ValueError for other text."""
-    words = plain_name(text).split("_")
+    words = normalise_name(text).split("_")
     adjective = next((word for word in words if word in _DEGREES), None)
     if adjective is None or not {*words} <= {adjective, *_MORE, *_LESS, *_NOT, *_ELSE}:
         raise ValueError(t("{text!r} is no rating", text))

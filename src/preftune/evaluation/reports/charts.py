@@ -24,15 +24,20 @@ from matplotlib.figure import Figure
 from matplotlib.layout_engine import TightLayoutEngine
 from matplotlib.ticker import Formatter, FuncFormatter, MaxNLocator
 
-from preftune.evaluation.reports.words import number
+from preftune.evaluation.reports.words import format_number
 from preftune.language import t
 
 Numbers = Sequence[float | None]
 
 # matplotlib draws with these colours, which are then replaced by CSS variables. One view box unit is one point.
-SERIES = ("#2b5fd9", "#c2570c", "#5b4bb2", "#8a6d00", "#b0306a", "#0b6b61", "#6b7a1e", "#7a4a32")
+SERIES_COLORS = ("#2b5fd9", "#c2570c", "#5b4bb2", "#8a6d00", "#b0306a", "#0b6b61", "#6b7a1e", "#7a4a32")
 INK, MUTED, GRID = "#191b22", "#686d76", "#e3e5ea"
-PAINT = {INK: "ink", MUTED: "muted", GRID: "grid", **{color: f"series-{i}" for i, color in enumerate(SERIES, 1)}}
+CSS_VARIABLE_BY_COLOR = {
+    INK: "ink",
+    MUTED: "muted",
+    GRID: "grid",
+    **{color: f"series-{i}" for i, color in enumerate(SERIES_COLORS, 1)},
+}
 
 STYLE: Any = {
     "svg.fonttype": "none",
@@ -61,9 +66,9 @@ STYLE: Any = {
     "legend.frameon": False,
 }
 
-MOST_POINTS = 300  # longer series are drawn as bucket means, with each bucket's range as a band
-MARKED_POINTS = 30
-LONGEST_LABEL = 40
+MAX_POINTS = 300  # longer series are drawn as bucket means, with each bucket's range as a band
+MAX_MARKED_POINTS = 30
+MAX_LABEL_CHARS = 40
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +83,7 @@ class Series:
 
 
 @dataclass(frozen=True, slots=True)
-class Interval:
+class IntervalRow:
     """A point estimate with whiskers, which are omitted if the bounds are not finite."""
 
     label: str
@@ -87,7 +92,7 @@ class Interval:
     high: float | None = None
 
 
-def line_chart(
+def render_line_chart(
     series: Sequence[Series],
     *,
     title: str,
@@ -104,37 +109,37 @@ def line_chart(
     x_label = x_label or t("step")
 
     def draw(axes: Axes) -> None:
-        if not any(np.isfinite(_finite(line.y)).any() for line in series):
-            return _nothing(axes)
+        if not any(np.isfinite(_to_array_with_gaps(line.y)).any() for line in series):
+            return _plot_empty_notice(axes)
         for color, line in zip(_colors(len(series)), series):
-            _line(axes, _thinned(line), color, log_y)
+            _plot_series(axes, _downsample(line), color, log_y)
         axes.grid(axis="y")
-        axes.set_xlabel(_plain(x_label))
-        axes.set_ylabel(_plain(y_label))
+        axes.set_xlabel(_sanitize_label(x_label))
+        axes.set_ylabel(_sanitize_label(y_label))
         axes.margins(x=0.02)
         if root_x:
             axes.set_xscale("function", functions=(lambda x: np.sqrt(np.maximum(x, 0)), np.square))
             axes.set_xlim(0, 1.04 * max(max(line.x) for line in series))
         if mark is not None:
-            _mark(axes, *mark)
+            _plot_vertical_marker(axes, *mark)
         axes.xaxis.set_major_locator(MaxNLocator(5, integer=not root_x))
-        axes.xaxis.set_major_formatter(FuncFormatter(lambda x, _: number(x)))
+        axes.xaxis.set_major_formatter(FuncFormatter(lambda x, _: format_number(x)))
         if log_y:
             axes.set_yscale("log")
         else:
             axes.yaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 2.5, 5, 10], min_n_ticks=4))
-        axes.yaxis.set_major_formatter(_Distinct())
+        axes.yaxis.set_major_formatter(_DistinctTickFormatter())
         if len(series) > 1:
-            _legend(axes, columns)
+            _add_legend(axes, columns)
 
-    names = [_plain(line.name) for line in series]
+    names = [_sanitize_label(line.name) for line in series]
     columns = min(len(names), 3, max(1, 50 // (max(map(len, names), default=0) + 5)))
     extra_legend_rows = -(-len(names) // columns) - 1 if columns else 0
-    description = [t("Line chart of {title} by {x}.", title=title, x=x_label), *map(_summary, series)]
-    return _svg(draw, title, " ".join(description), width=350, height=205 + 15 * extra_legend_rows)
+    description = [t("Line chart of {title} by {x}.", title=title, x=x_label), *map(_describe_series, series)]
+    return _render_svg(draw, title, " ".join(description), width=350, height=205 + 15 * extra_legend_rows)
 
 
-def choices_chart(
+def render_sweep_chart(
     series: Sequence[Series], choices: Sequence[str], *, title: str, x_label: str, y_label: str = ""
 ) -> str:
     """Render lines over the evenly spaced values of a setting, with whiskers. Each x is an index into `choices`."""
@@ -143,24 +148,33 @@ def choices_chart(
         for index, (color, line) in enumerate(zip(_colors(len(series)), series)):
             offset = 0.06 * (index - (len(series) - 1) / 2)  # keeps whiskers from hiding each other
             x = np.asarray(line.x, dtype=float) + offset
-            axes.plot(x, _finite(line.y), color=color, label=_plain(line.name), marker="o", markersize=5)
+            axes.plot(
+                x, _to_array_with_gaps(line.y), color=color, label=_sanitize_label(line.name), marker="o", markersize=5
+            )
             if line.low is not None and line.high is not None:
-                axes.vlines(x, _finite(line.low), _finite(line.high), color=color, alpha=0.32, linewidth=5)
+                axes.vlines(
+                    x,
+                    _to_array_with_gaps(line.low),
+                    _to_array_with_gaps(line.high),
+                    color=color,
+                    alpha=0.32,
+                    linewidth=5,
+                )
         axes.grid(axis="y")
-        axes.set_xlabel(_plain(x_label))
-        axes.set_ylabel(_plain(y_label))
+        axes.set_xlabel(_sanitize_label(x_label))
+        axes.set_ylabel(_sanitize_label(y_label))
         axes.set_xlim(-0.4, len(choices) - 0.6)
-        axes.set_xticks(range(len(choices)), [_plain(choice) for choice in choices])
+        axes.set_xticks(range(len(choices)), [_sanitize_label(choice) for choice in choices])
         axes.yaxis.set_major_locator(MaxNLocator(5, steps=[1, 2, 2.5, 5, 10], min_n_ticks=4))
-        axes.yaxis.set_major_formatter(_Distinct())
+        axes.yaxis.set_major_formatter(_DistinctTickFormatter())
         if len(series) > 1:
-            _legend(axes, 2)
+            _add_legend(axes, 2)
 
-    about = [t("Line chart of {title} by {x}.", title=title, x=x_label), *map(_summary, series)]
-    return _svg(draw, title, " ".join(about), width=480, height=235 + 15 * (-(-len(series) // 2)))
+    about = [t("Line chart of {title} by {x}.", title=title, x=x_label), *map(_describe_series, series)]
+    return _render_svg(draw, title, " ".join(about), width=480, height=235 + 15 * (-(-len(series) // 2)))
 
 
-def interval_chart(rows: Sequence[Interval], *, title: str, chance: float | None = None) -> str:
+def render_interval_chart(rows: Sequence[IntervalRow], *, title: str, chance: float | None = None) -> str:
     """Render one row per proportion in [0, 1], with its label, point estimate, interval and a mark at `chance`."""
 
     def format_tick(x: float, _position: int) -> str:
@@ -169,7 +183,7 @@ def interval_chart(rows: Sequence[Interval], *, title: str, chance: float | None
         return f"{x:.0%}"
 
     def draw(axes: Axes) -> None:
-        left, right = _span(rows, chance)
+        left, right = _axis_range(rows, chance)
         across = axes.get_yaxis_transform()
         for place, row in enumerate(rows):
             y = -place
@@ -177,9 +191,9 @@ def interval_chart(rows: Sequence[Interval], *, title: str, chance: float | None
             axes.plot([left, right], [y, y], color=GRID, linewidth=1)
             if chance is not None:
                 axes.plot([chance, chance], [y - 0.2, y + 0.2], color=MUTED, linewidth=1.2)
-            axes.plot([low, high], [y, y], color=SERIES[0], linewidth=6, alpha=0.32, solid_capstyle="round")
-            axes.plot([row.value], [y], "o", color=SERIES[0], markersize=8)
-            axes.text(0, y + 0.4, _plain(row.label), transform=across, color=INK, size=10.5, va="center")
+            axes.plot([low, high], [y, y], color=SERIES_COLORS[0], linewidth=6, alpha=0.32, solid_capstyle="round")
+            axes.plot([row.value], [y], "o", color=SERIES_COLORS[0], markersize=8)
+            axes.text(0, y + 0.4, _sanitize_label(row.label), transform=across, color=INK, size=10.5, va="center")
             axes.text(
                 1,
                 y + 0.4,
@@ -205,47 +219,49 @@ def interval_chart(rows: Sequence[Interval], *, title: str, chance: float | None
         description.append(t(text, name=row.label, value=f"{row.value:.1%}", low=f"{low:.1%}", high=f"{high:.1%}"))
     if chance is not None:
         description.append(t("Chance is {share}.", share=f"{chance:.0%}"))
-    return _svg(draw, title, " ".join(description), width=360, height=34 + 48 * len(rows))
+    return _render_svg(draw, title, " ".join(description), width=360, height=34 + 48 * len(rows))
 
 
-class _Distinct(Formatter):
+class _DistinctTickFormatter(Formatter):
     """Formats ticks with at least four significant digits, and as many as it takes to tell them apart."""
 
     def __call__(self, x: float, pos: int | None = None) -> str:
-        return number(x)
+        return format_number(x)
 
     def format_ticks(self, values: Sequence[float]) -> list[str]:
         """Return the labels of all ticks."""
         for digits in range(4, 11):
-            labels = [number(value, digits) for value in values]
+            labels = [format_number(value, digits) for value in values]
             if len(set(labels)) == len(labels):
                 return labels
-        return [number(value) for value in values]
+        return [format_number(value) for value in values]
 
 
-def _line(axes: Axes, line: Series, color: str, log_y: bool) -> None:
+def _plot_series(axes: Axes, line: Series, color: str, log_y: bool) -> None:
     x = np.asarray(line.x, dtype=float)
-    y = _finite(line.y)
+    y = _to_array_with_gaps(line.y)
     if log_y:
         y = np.where(y > 0, y, np.nan)
     present = ~np.isnan(y)
     # A point between two gaps has no line segment, so it needs a marker.
     isolated = present & ~np.concatenate([[False], present[:-1]]) & ~np.concatenate([present[1:], [False]])
-    few = present.sum() <= MARKED_POINTS
+    few = present.sum() <= MAX_MARKED_POINTS
     if not few:  # per-step values are noisy: smooth them, and keep the raw values as a thin line or as the band
         if line.low is None:
             axes.plot(x, y, color=color, linewidth=0.8, alpha=0.35)
-        y = _smooth(y)
+        y = _moving_average(y)
     marked = np.flatnonzero(present if few else isolated).tolist()
-    axes.plot(x, y, color=color, label=_plain(line.name), linewidth=1.8, marker="o", markersize=3.4, markevery=marked)
+    axes.plot(
+        x, y, color=color, label=_sanitize_label(line.name), linewidth=1.8, marker="o", markersize=3.4, markevery=marked
+    )
     if line.low is not None and line.high is not None:
-        low, high = _finite(line.low), _finite(line.high)
+        low, high = _to_array_with_gaps(line.low), _to_array_with_gaps(line.high)
         axes.fill_between(x, low, high, color=color, alpha=0.16, linewidth=0)
         # The band has no width at an isolated point.
         axes.vlines(x[isolated], low[isolated], high[isolated], color=color, alpha=0.32, linewidth=5)
 
 
-def _smooth(y: np.ndarray) -> np.ndarray:
+def _moving_average(y: np.ndarray) -> np.ndarray:
     """Return a centered moving average. The window shrinks toward the ends to keep straight lines; gaps stay gaps."""
     present = ~np.isnan(y)
     index = np.arange(len(y))
@@ -259,13 +275,13 @@ def _smooth(y: np.ndarray) -> np.ndarray:
     return np.where(present, window_sums(np.where(present, y, 0.0)) / np.maximum(window_sums(present), 1), math.nan)
 
 
-def _mark(axes: Axes, x: float, name: str) -> None:
+def _plot_vertical_marker(axes: Axes, x: float, name: str) -> None:
     """Plot a dashed vertical line, labelled on the side with more room."""
     axes.axvline(x, color=MUTED, linewidth=1, linestyle=(0, (4, 3)))
     right = axes.transData.transform((x, 0))[0] < axes.transAxes.transform((0.6, 0))[0]
     side, shift = ("left", 4) if right else ("right", -4)
     axes.annotate(
-        _plain(name),
+        _sanitize_label(name),
         (x, 0),
         (shift, 5),
         xycoords=axes.get_xaxis_transform(),
@@ -275,39 +291,39 @@ def _mark(axes: Axes, x: float, name: str) -> None:
     )
 
 
-def _nothing(axes: Axes) -> None:
+def _plot_empty_notice(axes: Axes) -> None:
     axes.set_axis_off()
     axes.text(0.5, 0.5, t("no finite values"), transform=axes.transAxes, color=MUTED, ha="center", va="center")
 
 
-def _thinned(line: Series) -> Series:
+def _downsample(line: Series) -> Series:
     """Reduce a series to at most `MAX_POINTS` bucket means, with each bucket's range as the band."""
-    if len(line.x) <= MOST_POINTS or line.low is not None:
+    if len(line.x) <= MAX_POINTS or line.low is not None:
         return line
-    size = -(-len(line.x) // MOST_POINTS)
+    size = -(-len(line.x) // MAX_POINTS)
 
     def to_buckets(values: np.ndarray) -> np.ndarray:
         return np.pad(values, (0, -len(values) % size), constant_values=math.nan).reshape(-1, size)
 
     x = to_buckets(np.asarray(line.x, dtype=float))
-    y = to_buckets(_finite(line.y))
+    y = to_buckets(_to_array_with_gaps(line.y))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", RuntimeWarning)  # an all-NaN bucket is a gap
         mean, low, high = (reduce(y, axis=1).tolist() for reduce in (np.nanmean, np.nanmin, np.nanmax))
     return Series(line.name, np.nanmean(x, axis=1).tolist(), mean, low, high)
 
 
-def _summary(line: Series) -> str:
-    y = _finite(line.y)
+def _describe_series(line: Series) -> str:
+    y = _to_array_with_gaps(line.y)
     y = y[~np.isnan(y)]
     if not y.size:
         return t("{name}: no finite values.", name=line.name)
     values = {"first": y[0], "last": y[-1], "lowest": y.min(), "highest": y.max()}
     text = "{name}: {n} points, first {first}, last {last}, lowest {lowest}, highest {highest}."
-    return t(text, name=line.name, n=y.size, **{key: number(value) for key, value in values.items()})
+    return t(text, name=line.name, n=y.size, **{key: format_number(value) for key, value in values.items()})
 
 
-def _span(rows: Sequence[Interval], chance: float | None) -> tuple[float, float]:
+def _axis_range(rows: Sequence[IntervalRow], chance: float | None) -> tuple[float, float]:
     """Return the range, in tenths of [0, 1], that covers every interval and `chance` with some padding."""
     ends = [end for row in rows for end in _whiskers(row)]
     if chance is not None:
@@ -315,22 +331,22 @@ def _span(rows: Sequence[Interval], chance: float | None) -> tuple[float, float]
     return max(0.0, math.floor(10 * min(ends) - 0.3) / 10), min(1.0, math.ceil(10 * max(ends) + 0.3) / 10)
 
 
-def _whiskers(row: Interval) -> tuple[float, float]:
+def _whiskers(row: IntervalRow) -> tuple[float, float]:
     if row.low is None or row.high is None or not (math.isfinite(row.low) and math.isfinite(row.high)):
         return row.value, row.value
     return row.low, row.high
 
 
-def _finite(values: Numbers) -> np.ndarray:
+def _to_array_with_gaps(values: Numbers) -> np.ndarray:
     flat = np.array([math.nan if v is None else v for v in values], dtype=float)
     return np.where(np.isfinite(flat), flat, math.nan)
 
 
 def _colors(count: int) -> list[str]:
-    return [SERIES[i % len(SERIES)] for i in range(count)]
+    return [SERIES_COLORS[i % len(SERIES_COLORS)] for i in range(count)]
 
 
-def _legend(axes: Axes, columns: int) -> None:
+def _add_legend(axes: Axes, columns: int) -> None:
     axes.legend(
         loc="lower left",
         bbox_to_anchor=(-0.012, 0.99),
@@ -343,7 +359,7 @@ def _legend(axes: Axes, columns: int) -> None:
     )
 
 
-def _svg(draw: Callable[[Axes], None], title: str, description: str, *, width: float, height: float) -> str:
+def _render_svg(draw: Callable[[Axes], None], title: str, description: str, *, width: float, height: float) -> str:
     with mpl.rc_context(STYLE), warnings.catch_warnings():
         warnings.filterwarnings("ignore", message="Glyph .* missing from font")  # the browser has the glyph
         figure = Figure(figsize=(width / 72, height / 72), dpi=72, layout=TightLayoutEngine(pad=0.3))
@@ -354,10 +370,10 @@ def _svg(draw: Callable[[Axes], None], title: str, description: str, *, width: f
         file = io.StringIO()
         no_metadata = dict.fromkeys(("Date", "Creator", "Format", "Type"))
         FigureCanvasSVG(figure).print_svg(file, metadata=no_metadata)  # `savefig` would draw twice
-    return _inlined(file.getvalue(), title, description)
+    return _prepare_inline_svg(file.getvalue(), title, description)
 
 
-def _inlined(svg: str, title: str, description: str) -> str:
+def _prepare_inline_svg(svg: str, title: str, description: str) -> str:
     """Prepare matplotlib's SVG for embedding in a page.
 
     Makes ids unique, drops the style sheet and metadata, takes colours and font from the page, and shortens numbers.
@@ -368,7 +384,9 @@ def _inlined(svg: str, title: str, description: str) -> str:
         text = re.sub(r'^<g id="[^"]*"', "<g", match[0])  # nothing refers to groups
         text = re.sub(r'(\bid="|url\(#|href="#)', rf"\g<1>{name}-", text.replace("xlink:href", "href"))
         text = re.sub(r" ?font-family: [^;]*;", "", text)
-        text = re.sub("|".join(PAINT), lambda color: f"var(--{PAINT[color[0]]}, {color[0]})", text)
+        text = re.sub(
+            "|".join(CSS_VARIABLE_BY_COLOR), lambda color: f"var(--{CSS_VARIABLE_BY_COLOR[color[0]]}, {color[0]})", text
+        )
         return re.sub(r"\d+\.\d{3,}", lambda number: f"{float(number[0]):.2f}".rstrip("0").rstrip("."), text)
 
     box = re.findall(r'viewBox="([^"]*)"', svg)[0]
@@ -383,7 +401,7 @@ def _inlined(svg: str, title: str, description: str) -> str:
     )
 
 
-def _plain(text: str) -> str:
+def _sanitize_label(text: str) -> str:
     """Truncate a label to `MAX_LABEL_CHARS`, and replace the characters that XML cannot hold."""
     text = "".join(letter if letter.isprintable() else " " for letter in text)
-    return text if len(text) <= LONGEST_LABEL else text[: LONGEST_LABEL - 1] + "…"
+    return text if len(text) <= MAX_LABEL_CHARS else text[: MAX_LABEL_CHARS - 1] + "…"

@@ -9,45 +9,45 @@ from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.durable import explained
-from preftune.runs.progress import Text
+from preftune.runs.durable import explain_io_errors
+from preftune.runs.progress import TranslatableText
 
 EVALUATION_FILE = "evaluation.json"
 
 T = TypeVar("T")
 
 
-class _Part(BaseModel):
+class _FrozenModel(BaseModel):
     model_config = ConfigDict(frozen=True, extra="forbid")
 
 
-class Metric(_Part):
+class Metric(_FrozenModel):
     """One metric of a quickstart, with its interval.
 
     `unit` is a word ("nats", "tokens"), "accuracy" or "proportion" (shown in percent), "seconds" or "bytes". `source`
     points to the value, as a file relative to the report and a location in it: `measurements.json#/kl/value`.
     """
 
-    name: Text
+    name: TranslatableText
     value: float | None
     low: float | None = None
     high: float | None = None
     n: int | None = None
     unit: str = ""
-    explain: Text = ""
+    explain: TranslatableText = ""
     source: str = ""
 
 
-class ReportSection(_Part):
+class ReportSection(_FrozenModel):
     """Metrics under one heading. `chance` is the accuracy of random guessing, if applicable."""
 
-    title: Text
-    text: Text = ""
+    title: TranslatableText
+    text: TranslatableText = ""
     chance: float | None = 0.5
     metrics: tuple[Metric, ...] = ()
 
 
-class ReportTurn(_Part):
+class ReportTurn(_FrozenModel):
     """One turn of a prompt."""
 
     role: str
@@ -57,7 +57,7 @@ class ReportTurn(_Part):
 Prompt = str | tuple[ReportTurn, ...]
 
 
-class Scores(_Part):
+class GenerationScores(_FrozenModel):
     """Scores of the responses: the reward model's, or 1 for a good and 0 for a bad response."""
 
     before: float | None = None
@@ -65,21 +65,21 @@ class Scores(_Part):
     after: float | None = None
 
 
-class Generation(_Part):
+class Generation(_FrozenModel):
     """A held-out prompt with the model's responses before training, after SFT (if kept), and after all stages."""
 
     prompt: Prompt
     before: str
     sft: str | None = None
     after: str
-    scores: Scores = Scores()
+    scores: GenerationScores = GenerationScores()
     marks: tuple[str, ...] = ()
     """A rule's one-word label for each response."""
     fault: str = ""
     """A defect of the last response, regardless of the rule's label."""
 
 
-class ReportAnswer(_Part):
+class ReportAnswer(_FrozenModel):
     """A prompt with the model's responses before, during (by step) and after training, where available."""
 
     prompt: Prompt
@@ -88,35 +88,35 @@ class ReportAnswer(_Part):
     after: str | None = None
 
 
-class ReportAnswers(_Part):
+class ReportAnswers(_FrozenModel):
     """The content of a run's `responses.json`. `held_out` is true if the prompts were not trained on."""
 
     held_out: bool
     responses: tuple[ReportAnswer, ...]
 
 
-class ReportStage(_Part):
+class ReportStage(_FrozenModel):
     """One training run of a quickstart; `run` is its directory, relative to the report."""
 
-    name: Text
+    name: TranslatableText
     run: str
-    what: Text
-    why: Text
+    what: TranslatableText
+    why: TranslatableText
     seconds: float
     peak_memory: float
 
 
-class Meta(_Part):
+class QuickstartMeta(_FrozenModel):
     """Metadata of the whole quickstart."""
 
     model: str
-    data: Text
+    data: TranslatableText
     seconds: float
     peak_memory: float
     versions: dict[str, str]
 
 
-class Quickstart(_Part):
+class QuickstartResults(_FrozenModel):
     """The content of a quickstart's `evaluation.json`.
 
     `headline` is the result in one sentence, and `detail` how it was measured. `checked` is true if a rule scored the
@@ -124,19 +124,19 @@ class Quickstart(_Part):
     report, and `example` explains why it was chosen.
     """
 
-    headline: Text
-    detail: Text = ""
+    headline: TranslatableText
+    detail: TranslatableText = ""
     checked: bool = False
     phrases: tuple[str, ...] = ()
     sections: tuple[ReportSection, ...]
     generations: tuple[Generation, ...] = ()
     example: str = ""
     stages: tuple[ReportStage, ...] = ()
-    next: tuple[Text, ...] = ()
-    meta: Meta
+    next: tuple[TranslatableText, ...] = ()
+    meta: QuickstartMeta
 
 
-class Shown(BaseModel):
+class RolloutSample(BaseModel):
     """A sampled response of a rollout. `which` is why it was selected: best, worst or random."""
 
     model_config = ConfigDict(frozen=True, extra="ignore")
@@ -149,16 +149,16 @@ class Shown(BaseModel):
     finish: str
 
 
-def turns(prompt: Prompt) -> tuple[ReportTurn, ...]:
+def prompt_as_turns(prompt: Prompt) -> tuple[ReportTurn, ...]:
     """Return the prompt as turns. Plain text becomes a single user turn."""
     if isinstance(prompt, str):
         return (ReportTurn(role="user", content=prompt),)
     return prompt
 
 
-def read_json(file: Path, kind: type[T], what: str, fix: str) -> T:
+def read_validated_json(file: Path, kind: type[T], what: str, fix: str) -> T:
     """Parse `file` as a `kind`. Raises UserError that names the file and the first invalid key."""
-    with explained(t("reading {what}", t(what)), file):
+    with explain_io_errors(t("reading {what}", t(what)), file):
         content = file.read_bytes()
     try:
         return TypeAdapter(kind).validate_json(content)

@@ -8,13 +8,13 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from preftune.evaluation.reports.charts import MARKED_POINTS, Series, line_chart
-from preftune.evaluation.reports.words import title_of
+from preftune.evaluation.reports.charts import MAX_MARKED_POINTS, Series, render_line_chart
+from preftune.evaluation.reports.words import format_metric_title
 from preftune.language import t
 
-Row = Mapping[str, Any]
+MetricsRow = Mapping[str, Any]
 
-NOT_METRICS = {
+UNCHARTED_KEYS = {
     "step",
     "kind",
     "nonfinite",
@@ -41,7 +41,7 @@ NOT_METRICS = {
 
 
 @dataclass(frozen=True, slots=True)
-class Curve:
+class CurveSpec:
     """The specification of a chart of one or more metrics. Charts that are not `main` are collapsed at first.
 
     Values are divided by `scale`. `names` labels the lines of several metrics, and `train` the values of training rows.
@@ -60,7 +60,7 @@ class Curve:
 
 
 @dataclass(frozen=True, slots=True)
-class CurveFigure:
+class CurveChart:
     """A rendered chart."""
 
     title: str
@@ -69,15 +69,17 @@ class CurveFigure:
     main: bool
 
 
-KNOWN = (
-    Curve(("loss",), "Loss", "Training lowers it. If the held-out loss rises, the model is overfitting.", main=True),
-    Curve(
+COMMON_CURVES = (
+    CurveSpec(
+        ("loss",), "Loss", "Training lowers it. If the held-out loss rises, the model is overfitting.", main=True
+    ),
+    CurveSpec(
         ("perplexity",),
         "Perplexity",
         "How unlikely the model finds the responses in the data. Lower is better.",
         main=True,
     ),
-    Curve(
+    CurveSpec(
         ("accuracy",),
         "Accuracy",
         "Share of pairs that the model orders as people did. Guessing gives 50%.",
@@ -85,57 +87,59 @@ KNOWN = (
         0.01,
         main=True,
     ),
-    Curve(("margin",), "Margin", "Reward of the chosen response minus reward of the rejected one.", main=True),
-    Curve(
+    CurveSpec(("margin",), "Margin", "Reward of the chosen response minus reward of the rejected one.", main=True),
+    CurveSpec(
         ("chosen_reward", "rejected_reward"),
         "Chosen and rejected reward",
         "The gap should grow. In DPO both often fall; a large fall of the chosen reward is a warning.",
         main=True,
     ),
-    Curve(("kl",), "KL to the reference", "How far the model has moved from the reference model.", "nats", main=True),
-    Curve(("lr",), "Learning rate"),
-    Curve(("grad_norm",), "Gradient norm", "Before clipping. A spike often comes from an unusual record."),
-    Curve(("seconds",), "Time per step", "", "seconds"),
-    Curve(("tokens",), "Tokens per step", "", "tokens"),
-    Curve(("peak_memory",), "Peak memory", "", "GB", 1e9),
+    CurveSpec(
+        ("kl",), "KL to the reference", "How far the model has moved from the reference model.", "nats", main=True
+    ),
+    CurveSpec(("lr",), "Learning rate"),
+    CurveSpec(("grad_norm",), "Gradient norm", "Before clipping. A spike often comes from an unusual record."),
+    CurveSpec(("seconds",), "Time per step", "", "seconds"),
+    CurveSpec(("tokens",), "Tokens per step", "", "tokens"),
+    CurveSpec(("peak_memory",), "Peak memory", "", "GB", 1e9),
 )
 
-_sampled = partial(Curve, train="sampled")
-ONLINE = (
-    _sampled(
+_rollout_curve = partial(CurveSpec, train="sampled")
+ONLINE_CURVES = (
+    _rollout_curve(
         ("score",),
         "Score",
         "The judge's score of the sampled responses, and of held-out prompts with a 95% interval.",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("gold",),
         "Score of the second judge",
         "The model does not learn from this judge. "
         "If this score falls while the first one rises, the model exploits the first judge.",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("teacher_gap",),
         "Distance from the teacher",
         "How much less likely the teacher finds the responses than the model does, per token. It should fall.",
         "nats",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("kl_response",),
         "KL to the reference, per response",
         "How far the model has moved from the reference model.",
         "nats",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("reference_perplexity",),
         "Perplexity under the reference model",
         "A sudden rise means unusual text or nonsense; a fall to 1 means that the responses are all the same.",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("response_tokens",),
         "Response length",
         "Mean; the band covers 80% of the sampled responses. "
@@ -144,46 +148,46 @@ ONLINE = (
         band=("_p10", "_p90"),
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("entropy",),
         "Entropy per token",
         "Near 0 the model no longer explores: its responses are almost always the same.",
         "nats",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("clip_fraction",),
         "Clip fraction",
         "Share of tokens at the clip range. Above 0.3 the learning rate is too high.",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("explained_variance",),
         "Explained variance",
         "How well the critic predicts the returns: 1 is perfect, 0 is useless.",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("finished",),
         "Finished responses",
         "Share of responses that ended by themselves. The others were cut off.",
         main=True,
     ),
-    _sampled(
+    _rollout_curve(
         ("repetition",), "Repetition", "Share of four-token phrases that occur earlier in the same response.", main=True
     ),
-    Curve(("loss",), "Loss", "In reinforcement learning its value does not show progress."),
-    Curve(("kl",), "KL to the reference, per token", "", "nats"),
-    _sampled(("kl_response_k3",), "KL per response, k3 estimate", "", "nats"),
-    _sampled(("policy_perplexity",), "Perplexity under the policy"),
-    _sampled(("response_tokens_p50",), "Median length", "", "tokens"),
-    Curve(("score_min", "score_max"), "Lowest and highest score", names=("lowest", "highest")),
-    _sampled(
+    CurveSpec(("loss",), "Loss", "In reinforcement learning its value does not show progress."),
+    CurveSpec(("kl",), "KL to the reference, per token", "", "nats"),
+    _rollout_curve(("kl_response_k3",), "KL per response, k3 estimate", "", "nats"),
+    _rollout_curve(("policy_perplexity",), "Perplexity under the policy"),
+    _rollout_curve(("response_tokens_p50",), "Median length", "", "tokens"),
+    CurveSpec(("score_min", "score_max"), "Lowest and highest score", names=("lowest", "highest")),
+    _rollout_curve(
         ("unscorable",),
         "Responses without a score",
         "The judge could not score them; the model does not learn from them.",
     ),
-    Curve(
+    CurveSpec(
         ("seconds_sampling", "seconds_judging", "seconds_looking"),
         "Time per rollout",
         "",
@@ -194,34 +198,34 @@ ONLINE = (
 """The first charts of an online run."""
 
 
-def figures(rows: Sequence[Row], run: str) -> list[CurveFigure]:
+def render_metric_charts(rows: Sequence[MetricsRow], run: str) -> list[CurveChart]:
     """Render the charts of a run's metrics. `run` is its name, used in the descriptions for screen readers."""
-    online = ONLINE if is_online(rows) else ()
+    online = ONLINE_CURVES if is_online(rows) else ()
     covered = {metric for curve in online for metric in curve.metrics}
-    curves = [*online, *(curve for curve in KNOWN if not covered & set(curve.metrics))]
-    known = set(NOT_METRICS)
+    curves = [*online, *(curve for curve in COMMON_CURVES if not covered & set(curve.metrics))]
+    known = set(UNCHARTED_KEYS)
     for curve in curves:
         known.update(metric + suffix for metric in curve.metrics for suffix in ("", *curve.band))
     others = dict.fromkeys(name for row in rows for name in row if name not in known)
-    curves += [Curve((name,), title_of(name)) for name in others]
-    charts = [] if online else _rounds(rows, run)
+    curves += [CurveSpec((name,), format_metric_title(name)) for name in others]
+    charts = [] if online else _round_charts(rows, run)
     for curve in curves:
-        if lines := list(_series(curve, rows)):
-            charts.append(CurveFigure(t(curve.title), t(curve.explain), _drawn(curve, lines, run), curve.main))
+        if lines := list(_curve_series(curve, rows)):
+            charts.append(CurveChart(t(curve.title), t(curve.explain), _render_curve(curve, lines, run), curve.main))
     return charts
 
 
-def smoothed(rows: Sequence[Row]) -> bool:
+def is_smoothed(rows: Sequence[MetricsRow]) -> bool:
     """Return whether there are enough steps for the curves to show a moving average."""
-    return sum(row["kind"] == "train" for row in rows) > MARKED_POINTS
+    return sum(row["kind"] == "train" for row in rows) > MAX_MARKED_POINTS
 
 
-def is_online(rows: Sequence[Row]) -> bool:
+def is_online(rows: Sequence[MetricsRow]) -> bool:
     """Return whether the rows are from online reinforcement learning."""
     return any("prompts_drawn" in row for row in rows)
 
 
-def numeric(rows: Sequence[Row], metric: str, kind: str = "train") -> list[tuple[int, float | None]]:
+def metric_points(rows: Sequence[MetricsRow], metric: str, kind: str = "train") -> list[tuple[int, float | None]]:
     """Return (step, value) for each row of `kind` with this metric. Non-finite values are None; empty if all are."""
     points = [
         (row["step"], row[metric]) for row in rows if row["kind"] == kind and metric in row and _is_number(row[metric])
@@ -231,12 +235,12 @@ def numeric(rows: Sequence[Row], metric: str, kind: str = "train") -> list[tuple
     return points
 
 
-def _rounds(rows: Sequence[Row], run: str) -> list[CurveFigure]:
+def _round_charts(rows: Sequence[MetricsRow], run: str) -> list[CurveChart]:
     """Render the score charts of a run that trains in rounds."""
     evaluated = [row for row in rows if row["kind"] == "eval" and "score_low" in row]
     trained = [row for row in rows if row["kind"] == "train" and "score_selected" in row]
 
-    def line(name: str, selected: Sequence[Row], *keys: str) -> Series:
+    def line(name: str, selected: Sequence[MetricsRow], *keys: str) -> Series:
         columns = [[row[key] for row in selected] for key in ("step", *keys)]
         return Series(name, *columns)
 
@@ -250,12 +254,12 @@ def _rounds(rows: Sequence[Row], run: str) -> list[CurveFigure]:
         charts.append(("Score per round", explain, lines))
     rendered = []
     for title, explain, lines in charts:
-        svg = line_chart(lines, title=_title(title, run), x_label=t("round"), y_label=t("score"))
-        rendered.append(CurveFigure(t(title), t(explain), svg, True))
+        svg = render_line_chart(lines, title=_chart_title(title, run), x_label=t("round"), y_label=t("score"))
+        rendered.append(CurveChart(t(title), t(explain), svg, True))
     return rendered
 
 
-def _series(curve: Curve, rows: Sequence[Row]) -> Iterator[Series]:
+def _curve_series(curve: CurveSpec, rows: Sequence[MetricsRow]) -> Iterator[Series]:
     """Yield a training line and a held-out line for each of the curve's metrics, where there are values."""
 
     def scaled(values: Iterable[float | None]) -> list[float | None]:
@@ -263,7 +267,7 @@ def _series(curve: Curve, rows: Sequence[Row]) -> Iterator[Series]:
 
     for index, metric in enumerate(curve.metrics):
         for kind, split_name in (("train", curve.train), ("eval", "held out")):
-            points = sorted(numeric(rows, metric, kind), key=lambda point: point[0])
+            points = sorted(metric_points(rows, metric, kind), key=lambda point: point[0])
             if not points:
                 continue
             steps, values = zip(*points)
@@ -272,21 +276,21 @@ def _series(curve: Curve, rows: Sequence[Row]) -> Iterator[Series]:
                 metric_name = t(curve.names[index] if curve.names else metric.partition("_")[0])
                 name = t("{what}, {when}", what=metric_name, when=name)
             band_rows = [row for row in rows if row["kind"] == kind and metric + curve.band[0] in row]
-            low, high = (dict(numeric(band_rows, metric + suffix, kind)) for suffix in curve.band)
+            low, high = (dict(metric_points(band_rows, metric + suffix, kind)) for suffix in curve.band)
             if low and high:
                 yield Series(name, steps, scaled(values), scaled(map(low.get, steps)), scaled(map(high.get, steps)))
             else:
                 yield Series(name, steps, scaled(values))
 
 
-def _drawn(curve: Curve, lines: Sequence[Series], run: str) -> str:
+def _render_curve(curve: CurveSpec, lines: Sequence[Series], run: str) -> str:
     """Render a curve, on a log scale if all values are positive and the largest exceeds 100 times the median."""
     values = [y for line in lines for y in line.y if y is not None]
     log_y = min(values) > 0 and max(values) > 100 * sorted(values)[len(values) // 2]
-    return line_chart(lines, title=_title(curve.title, run), y_label=t(curve.unit), log_y=log_y)
+    return render_line_chart(lines, title=_chart_title(curve.title, run), y_label=t(curve.unit), log_y=log_y)
 
 
-def _title(title: str, run: str) -> str:
+def _chart_title(title: str, run: str) -> str:
     return t("{what} of {run}", what=t(title), run=run)
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict
 
-from preftune.evaluation.reports.contents import read_json
+from preftune.evaluation.reports.contents import read_validated_json
 from preftune.language import t
-from preftune.runs.durable import explained
+from preftune.runs.durable import explain_io_errors
 
-FOLDER = "images"
+IMAGES_FOLDER = "images"
 IMAGES_FILE = "images.json"
 
 
@@ -40,14 +40,16 @@ class ComparedImages(BaseModel):
         return "win" if change > 0 else "loss"
 
 
-def images(run_dir: Path) -> tuple[ComparedImages, ...]:
+def read_compared_images(run_dir: Path) -> tuple[ComparedImages, ...]:
     """Read a run's image pairs, or none for other kinds of run. Raises UserError for a corrupt file."""
     if not (run_dir / IMAGES_FILE).exists():
         return ()
-    return read_json(run_dir / IMAGES_FILE, tuple[ComparedImages, ...], "the list of images", "Remove the file.")
+    return read_validated_json(
+        run_dir / IMAGES_FILE, tuple[ComparedImages, ...], "the list of images", "Remove the file."
+    )
 
 
-def verdicts(compared: Sequence[ComparedImages]) -> str:
+def describe_image_verdicts(compared: Sequence[ComparedImages]) -> str:
     """Summarize wins, ties and losses in a sentence, or return "" without scores."""
     counts = {name: sum(pair.verdict == name for pair in compared) for name in ("win", "tie", "loss")}
     if not any(counts.values()):
@@ -55,17 +57,17 @@ def verdicts(compared: Sequence[ComparedImages]) -> str:
     return t("The scorer counts {win} wins, {tie} ties and {loss} losses of the trained model.", **counts)
 
 
-def inline(run_dir: Path, file: str) -> str:
+def image_data_url(run_dir: Path, file: str) -> str:
     """Return an image of the run as a data URL, so that the page is self-contained."""
-    return f"data:image/png;base64,{base64.b64encode(to_look_at(run_dir, file)).decode()}"
+    return f"data:image/png;base64,{base64.b64encode(read_thumbnail(run_dir, file)).decode()}"
 
 
-def to_look_at(run_dir: Path, file: str) -> bytes:
+def read_thumbnail(run_dir: Path, file: str) -> bytes:
     """Return an image of the run as PNG, at most 512 pixels wide."""
     from PIL import Image
 
-    path = run_dir / FOLDER / Path(file).name
-    with explained("reading an image", path), Image.open(path) as image:
+    path = run_dir / IMAGES_FOLDER / Path(file).name
+    with explain_io_errors("reading an image", path), Image.open(path) as image:
         image.thumbnail((512, 512))
         zoom = max(1, 128 // max(image.size))  # tiny images would be blurred
         buffer = io.BytesIO()

@@ -18,38 +18,52 @@ from urllib.parse import quote
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
-from preftune.data.images import address, read_image
+from preftune.data.images import read_image, to_data_url
 from preftune.errors import UserError
-from preftune.evaluation.ability import ABILITY_FILE, ability, cost, hollow, remedy
+from preftune.evaluation.ability import (
+    ABILITY_FILE,
+    describe_degenerate_responses,
+    describe_forgetting,
+    read_forgetting_result,
+    suggest_forgetting_remedies,
+)
 from preftune.evaluation.reports import words
-from preftune.evaluation.reports.charts import Interval, interval_chart
+from preftune.evaluation.reports.charts import IntervalRow, render_interval_chart
 from preftune.evaluation.reports.contents import (
     EVALUATION_FILE,
-    Quickstart,
+    QuickstartResults,
     ReportAnswers,
     ReportSection,
-    Shown,
-    read_json,
-    turns,
+    RolloutSample,
+    prompt_as_turns,
+    read_validated_json,
 )
-from preftune.evaluation.reports.curves import Row, figures, is_online, numeric, smoothed
-from preftune.evaluation.reports.drawings import images, inline, verdicts
-from preftune.evaluation.reports.weak import RESULT_FILE, gap
-from preftune.language import from_json, language, plural, speaking, t
-from preftune.runs.card import ways_of
+from preftune.evaluation.reports.curves import MetricsRow, is_online, is_smoothed, metric_points, render_metric_charts
+from preftune.evaluation.reports.drawings import describe_image_verdicts, image_data_url, read_compared_images
+from preftune.evaluation.reports.weak import WEAK_TO_STRONG_FILE, read_weak_to_strong_summary
+from preftune.language import current_language, message_from_json, plural, t, use_language
+from preftune.runs.card import usage_examples_for_folder
 from preftune.runs.directory import ALARM_FILE, CHANGE_FILE, FINAL, RESPONSES_FILE
-from preftune.runs.durable import explained, replace_file
+from preftune.runs.durable import explain_io_errors, write_atomically
 from preftune.runs.manifest import RUN_FILE, RunManifest, read_manifest
 from preftune.runs.metrics import METRICS_FILE, read_metrics
-from preftune.runs.other_programs import name_of
-from preftune.text import any_of
-from preftune.training.figures import describe_second_half_with_advice, hint_warning
+from preftune.runs.other_programs import portable_model_name
+from preftune.text import compile_phrase_pattern
+from preftune.training.figures import describe_second_half_with_advice, warn_if_hint_useless
 
 REPORT_FILE = "report.html"
-FILES = (RUN_FILE, METRICS_FILE, CHANGE_FILE, ALARM_FILE, RESPONSES_FILE, ABILITY_FILE, RESULT_FILE)
+REPORT_SOURCE_FILES = (
+    RUN_FILE,
+    METRICS_FILE,
+    CHANGE_FILE,
+    ALARM_FILE,
+    RESPONSES_FILE,
+    ABILITY_FILE,
+    WEAK_TO_STRONG_FILE,
+)
 """The files that a run's report is built from."""
 SHOWN_GENERATIONS = 6
-HELD_OUT = (
+HEADLINE_METRICS = (
     ("score", "Held-out score", ""),
     ("teacher_gap", "Held-out distance from the teacher", "nats"),
     ("accuracy", "Held-out accuracy", "accuracy"),
@@ -64,21 +78,21 @@ class ShownRollout:
 
     number: int
     file: str
-    shown: tuple[Shown, ...]
+    shown: tuple[RolloutSample, ...]
 
 
-def write(run_dir: Path) -> Path:
+def write_run_report(run_dir: Path) -> Path:
     """Write `report.html` for a run or a quickstart, in the terminal's language, and return its path.
 
     Raises UserError if there is no run, or if one of its files cannot be read.
     """
-    with speaking():
+    with use_language():
         if read_manifest(run_dir) is None and (run_dir / EVALUATION_FILE).exists():
-            return write_quickstart(run_dir)
-        return save(run_dir / REPORT_FILE, render(run_dir))
+            return write_quickstart_report(run_dir)
+        return save_page(run_dir / REPORT_FILE, render_run_report(run_dir))
 
 
-def render(run_dir: Path, *, home: str = "") -> str:
+def render_run_report(run_dir: Path, *, home: str = "") -> str:
     """Render a run's report as HTML. In the web app, `home` is the URL of the page to link back to."""
     manifest = read_manifest(run_dir)
     if manifest is None:
@@ -87,22 +101,30 @@ def render(run_dir: Path, *, home: str = "") -> str:
             where=str(run_dir),
             fix=t("Give the output folder of a training run, with its {file}.", RUN_FILE),
         )
-    rows = read_rows(run_dir)
-    image_pairs = images(run_dir)
-    weak_to_strong = gap(run_dir)
+    rows = read_run_metrics(run_dir)
+    image_pairs = read_compared_images(run_dir)
+    weak_to_strong = read_weak_to_strong_summary(run_dir)
     if weak_to_strong:
         summary = weak_to_strong.facts
     else:
-        summary = held_out_result(manifest.until_final(rows)) | _facts(rows, bool(image_pairs))
-    sentence = f"{run_sentence(manifest, rows)} {_change(run_dir)}".strip()
+        summary = format_held_out_result(manifest.rows_until_final(rows)) | _resource_usage(rows, bool(image_pairs))
+    sentence = f"{summarize_run(manifest, rows)} {_describe_score_change(run_dir)}".strip()
     last_evaluation = next((row for row in reversed(rows) if row["kind"] == "eval"), {})
-    warnings = [line for line in (_alarm(run_dir, rows), hint_warning(rows), hollow(run_dir)) if line]
-    forgetting = ability(run_dir)
-    answers = _answers(run_dir)
-    rollouts = _responses(run_dir)
+    warnings = [
+        line
+        for line in (_describe_alarm(run_dir, rows), warn_if_hint_useless(rows), describe_degenerate_responses(run_dir))
+        if line
+    ]
+    forgetting = read_forgetting_result(run_dir)
+    answers = _read_responses(run_dir)
+    rollouts = _read_rollout_samples(run_dir)
     final = run_dir / FINAL
-    usage = ways_of(final, str(final), name_of(run_dir)) if final.is_dir() and not home else ()
-    template = environment().get_template("run.html")
+    usage = (
+        usage_examples_for_folder(final, str(final), portable_model_name(run_dir))
+        if final.is_dir() and not home
+        else ()
+    )
+    template = template_environment().get_template("run.html")
     return template.render(
         title=run_dir.resolve().name,
         run=manifest,
@@ -112,54 +134,54 @@ def render(run_dir: Path, *, home: str = "") -> str:
         bad_rows=sum("nonfinite" in row for row in rows),
         warnings=warnings,
         ability=forgetting,
-        cost=forgetting and cost(forgetting),
-        remedy=forgetting and remedy(forgetting),
+        cost=forgetting and describe_forgetting(forgetting),
+        remedy=forgetting and suggest_forgetting_remedies(forgetting),
         models=weak_to_strong,
         answers=answers,
         responses=rollouts,
         images=image_pairs,
-        verdicts=verdicts(image_pairs),
-        inline=partial(inline, run_dir),
-        figures=figures(rows, run_dir.resolve().name),
-        smoothed=smoothed(rows),
-        details=_details(manifest),
-        files=_present(run_dir, [*FILES, *(rollout.file for rollout in rollouts)]),
+        verdicts=describe_image_verdicts(image_pairs),
+        inline=partial(image_data_url, run_dir),
+        figures=render_metric_charts(rows, run_dir.resolve().name),
+        smoothed=is_smoothed(rows),
+        details=_manifest_tables(manifest),
+        files=_existing_files(run_dir, [*REPORT_SOURCE_FILES, *(rollout.file for rollout in rollouts)]),
         root=run_dir,
         home=home,
         ways=usage,
     )
 
 
-def _finite_values(rows: Sequence[Row], metric: str, kind: str = "train") -> list[float]:
-    return [value for _, value in numeric(rows, metric, kind) if value is not None]
+def _finite_values(rows: Sequence[MetricsRow], metric: str, kind: str = "train") -> list[float]:
+    return [value for _, value in metric_points(rows, metric, kind) if value is not None]
 
 
-def _facts(rows: Sequence[Row], has_images: bool) -> dict[str, str]:
+def _resource_usage(rows: Sequence[MetricsRow], has_images: bool) -> dict[str, str]:
     """Return the steps, time, tokens (or images) and memory that a run used."""
     seconds = _finite_values(rows, "seconds")
     tokens = _finite_values(rows, "tokens")
     steps_label = t("Rounds") if any("score_selected" in row for row in rows) else t("Steps")
     tokens_label = t("Images") if has_images else t("Tokens")
     return {
-        steps_label: words.number(max((row["step"] for row in rows), default=None)),
-        t("Training time"): words.duration(sum(seconds) if seconds else None),
-        tokens_label: words.number(sum(tokens) if tokens else None),
-        t("Peak memory"): words.size(max(_finite_values(rows, "peak_memory"), default=None)),
+        steps_label: words.format_number(max((row["step"] for row in rows), default=None)),
+        t("Training time"): words.format_duration(sum(seconds) if seconds else None),
+        tokens_label: words.format_number(sum(tokens) if tokens else None),
+        t("Peak memory"): words.format_bytes(max(_finite_values(rows, "peak_memory"), default=None)),
     }
 
 
-def write_quickstart(root: Path) -> Path:
+def write_quickstart_report(root: Path) -> Path:
     """Write `root/report.html` from `root/evaluation.json` and the runs of its stages; return its path.
 
     Raises UserError when a file is missing or malformed.
     """
-    with speaking():
-        return save(root / REPORT_FILE, _quickstart(root))
+    with use_language():
+        return save_page(root / REPORT_FILE, _render_quickstart(root))
 
 
-def _quickstart(root: Path) -> str:
-    results = read_json(
-        root / EVALUATION_FILE, Quickstart, "the results of a quickstart", "Run `preftune quickstart` again."
+def _render_quickstart(root: Path) -> str:
+    results = read_validated_json(
+        root / EVALUATION_FILE, QuickstartResults, "the results of a quickstart", "Run `preftune quickstart` again."
     )
     files = [
         EVALUATION_FILE,
@@ -177,9 +199,9 @@ def _quickstart(root: Path) -> str:
     ]
     curves = []
     for stage in results.stages:
-        if charts := figures(read_rows(root / stage.run), t(stage.name)):
+        if charts := render_metric_charts(read_run_metrics(root / stage.run), t(stage.name)):
             curves.append((stage, charts))
-    template = environment().get_template("quickstart.html")
+    template = template_environment().get_template("quickstart.html")
     return template.render(
         title=t(results.headline),
         sentence=t(results.detail),
@@ -192,12 +214,12 @@ def _quickstart(root: Path) -> str:
         compared=len(changes),
         more=results.generations[1:],
         shown=SHOWN_GENERATIONS,
-        files=_present(root, files),
+        files=_existing_files(root, files),
         root=root,
     )
 
 
-def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
+def summarize_run(manifest: RunManifest, rows: list[MetricsRow]) -> str:
     """Describe how a run ended and what changed between its first and last measurement."""
     ends = {
         "running": "This {method} run is still running.",
@@ -218,7 +240,7 @@ def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
         ("accuracy", "eval", "held-out accuracy"),
     )
     judge_metrics = ("score", "gold", "teacher_gap")
-    with_held_out = {metric for metric in judge_metrics if numeric(rows, metric, "eval")}
+    with_held_out = {metric for metric in judge_metrics if metric_points(rows, metric, "eval")}
     online = is_online(rows)
     changes = []
     for metric, kind, name in candidates:
@@ -233,27 +255,29 @@ def run_sentence(manifest: RunManifest, rows: list[Row]) -> str:
         unit = "accuracy" if metric == "accuracy" else ""
         if len(values) > 1:
             values = [values[0], values[-1]]
-        measured = [words.quantity(value, unit) for value in values]
+        measured = [words.format_quantity(value, unit) for value in values]
         changes.append(f"{t(name)} {' → '.join(measured)}")
     change = final = ""
     if changes:
         change = t(" From the first to the last measurement: {changes}.", changes=t(", ").join(changes))
     if manifest.final_step is not None:
-        final = t(" The final model is that of step {step}.", step=words.number(manifest.final_step))
+        final = t(" The final model is that of step {step}.", step=words.format_number(manifest.final_step))
     return t(ends[manifest.status], method=manifest.method) + change + final
 
 
-def held_out_result(rows: Sequence[Row]) -> dict[str, str]:
+def format_held_out_result(rows: Sequence[MetricsRow]) -> dict[str, str]:
     """Format the latest value of the most important held-out metric with its 95% interval. Empty if there is none."""
-    for metric, name, unit in HELD_OUT:
+    for metric, name, unit in HEADLINE_METRICS:
         last = next((row for row in reversed(rows) if row["kind"] == "eval" and row.get(metric) is not None), None)
         if last is not None:
-            between = words.interval(last.get(f"{metric}_low"), last.get(f"{metric}_high"), unit)
-            return {t(name): words.quantity(last[metric], unit) + (f" ({between})" if between != words.DASH else "")}
+            between = words.format_interval(last.get(f"{metric}_low"), last.get(f"{metric}_high"), unit)
+            return {
+                t(name): words.format_quantity(last[metric], unit) + (f" ({between})" if between != words.DASH else "")
+            }
     return {}
 
 
-def _responses(run_dir: Path) -> list[ShownRollout]:
+def _read_rollout_samples(run_dir: Path) -> list[ShownRollout]:
     """Read the samples of the latest and the first rollout that saved any. Raises UserError for a corrupt file."""
     numbers = sorted(
         int(file.parent.name) for file in run_dir.glob("rollouts/*/shown.json") if file.parent.name.isdigit()
@@ -261,30 +285,32 @@ def _responses(run_dir: Path) -> list[ShownRollout]:
     files = {number: f"rollouts/{number}/shown.json" for number in [*numbers[-1:], *numbers[:1]]}
     rollouts = []
     for number, name in files.items():
-        samples = read_json(run_dir / name, tuple[Shown, ...], "the responses of a rollout", "Remove the file.")
+        samples = read_validated_json(
+            run_dir / name, tuple[RolloutSample, ...], "the responses of a rollout", "Remove the file."
+        )
         rollouts.append(ShownRollout(number, name, samples))
     return rollouts
 
 
-def _alarm(run_dir: Path, rows: Sequence[Row]) -> str:
+def _describe_alarm(run_dir: Path, rows: Sequence[MetricsRow]) -> str:
     """Describe the alarm, or return "" if the metrics log has none (the run may have resumed from before it)."""
     if not any(row.get("alarm") for row in rows) or not (run_dir / ALARM_FILE).exists():
         return ""
-    with explained("reading the alarm", run_dir / ALARM_FILE):
+    with explain_io_errors("reading the alarm", run_dir / ALARM_FILE):
         alarm = json.loads((run_dir / ALARM_FILE).read_text())
     text = "Warning after rollout {rollout} (step {step}): {said}. The score may mislead: read the responses below."
-    return t(text, alarm["rollout"], alarm["step"], from_json(alarm["said"]))
+    return t(text, alarm["rollout"], alarm["step"], message_from_json(alarm["said"]))
 
 
-def _answers(run_dir: Path) -> ReportAnswers | None:
+def _read_responses(run_dir: Path) -> ReportAnswers | None:
     """Read the model's responses before and after training, if the run saved them."""
     file = run_dir / RESPONSES_FILE
     if not file.exists():
         return None
-    return read_json(file, ReportAnswers, "the responses of a run", "Remove the file.")
+    return read_validated_json(file, ReportAnswers, "the responses of a run", "Remove the file.")
 
 
-def _change(run_dir: Path) -> str:
+def _describe_score_change(run_dir: Path) -> str:
     """Describe how a run in rounds changed the held-out score, from its `change.json`. Empty for other runs."""
     file = run_dir / CHANGE_FILE
     if not file.exists():
@@ -295,7 +321,7 @@ def _change(run_dir: Path) -> str:
     return t(text, prompts=change["prompts"], **signed)
 
 
-def link(root: Path, source: str) -> str | None:
+def link_to_source(root: Path, source: str) -> str | None:
     """Return the URL of a `file#fragment` next to the report, or None unless the file is inside `root`."""
     name, _, place = source.partition("#")
     path = PurePosixPath(name)
@@ -307,7 +333,7 @@ def link(root: Path, source: str) -> str | None:
 
 
 @cache
-def environment() -> Environment:
+def template_environment() -> Environment:
     """Return the jinja2 environment of the report templates, with their filters."""
     environment = Environment(
         loader=PackageLoader("preftune.evaluation.reports"),
@@ -317,48 +343,48 @@ def environment() -> Environment:
         lstrip_blocks=True,
     )
     environment.filters |= {
-        "number": words.number,
-        "duration": words.duration,
-        "size": words.size,
-        "quantity": words.quantity,
-        "fixed": words.fixed,
-        "interval": words.interval,
-        "breakable": _breakable,
-        "turns": turns,
-        "ticks": _ticks,
-        "underlined": _underlined,
+        "number": words.format_number,
+        "duration": words.format_duration,
+        "size": words.format_bytes,
+        "quantity": words.format_quantity,
+        "fixed": words.format_fixed,
+        "interval": words.format_interval,
+        "breakable": _add_break_points,
+        "turns": prompt_as_turns,
+        "ticks": _backticks_to_code,
+        "underlined": _underline_phrases,
         "svg": Markup,  # only for the output of charts.py, which escapes its text
     }
     environment.globals |= {
-        "link": link,
+        "link": link_to_source,
         "home": "",
-        "embedded": lambda image: address(read_image(image)),
+        "embedded": lambda image: to_data_url(read_image(image)),
         "t": t,
         "plural": plural,
-        "language": language,
+        "language": current_language,
     }
     return environment
 
 
-def save(path: Path, page: str) -> Path:
+def save_page(path: Path, page: str) -> Path:
     """Write the page and return its path."""
-    with explained("writing the report", path):
-        replace_file(path, page.encode("utf-8", "replace"))
+    with explain_io_errors("writing the report", path):
+        write_atomically(path, page.encode("utf-8", "replace"))
     return path
 
 
-def read_rows(run_dir: Path) -> list[Row]:
+def read_run_metrics(run_dir: Path) -> list[MetricsRow]:
     """Return the rows of the run's `metrics.jsonl`, or none before its first step."""
     if not (run_dir / METRICS_FILE).exists():
         return []
     return [*read_metrics(run_dir / METRICS_FILE)]
 
 
-def _present(root: Path, files: list[str]) -> list[str]:
-    return [name for name in dict.fromkeys(files) if link(root, name)]
+def _existing_files(root: Path, files: list[str]) -> list[str]:
+    return [name for name in dict.fromkeys(files) if link_to_source(root, name)]
 
 
-def _breakable(place: str) -> Markup:
+def _add_break_points(place: str) -> Markup:
     """Mark up a path so that a browser may break it only after / and #."""
     return Markup("<wbr>").join(re.findall(r"[^/#]*[/#]+|[^/#]+", place))
 
@@ -368,30 +394,30 @@ def _wrap_odd_parts(parts: Sequence[str], template: Markup) -> Markup:
     return Markup("").join(template.format(part) if index % 2 else escape(part) for index, part in enumerate(parts))
 
 
-def _ticks(text: str) -> Markup:
+def _backticks_to_code(text: str) -> Markup:
     """Mark up text between backticks as code."""
     return _wrap_odd_parts(text.split("`"), Markup("<code>{}</code>"))
 
 
-def _underlined(text: str, phrases: Sequence[str]) -> Markup:
+def _underline_phrases(text: str, phrases: Sequence[str]) -> Markup:
     """Underline each occurrence of `phrases` in the text."""
     if not phrases:
         return escape(text)
-    return _wrap_odd_parts(any_of(phrases).split(text), Markup("<u>{}</u>"))
+    return _wrap_odd_parts(compile_phrase_pattern(phrases).split(text), Markup("<u>{}</u>"))
 
 
 def _accuracy_chart(section: ReportSection) -> str | None:
     metrics = [metric for metric in section.metrics if metric.unit == "accuracy" and metric.value is not None]
-    rows = [Interval(t(metric.name), metric.value or 0.0, metric.low, metric.high) for metric in metrics]
+    rows = [IntervalRow(t(metric.name), metric.value or 0.0, metric.low, metric.high) for metric in metrics]
     if not rows:
         return None
-    return interval_chart(rows, title=t(section.title), chance=section.chance)
+    return render_interval_chart(rows, title=t(section.title), chance=section.chance)
 
 
-def _details(manifest: RunManifest) -> dict[str, dict[str, str]]:
+def _manifest_tables(manifest: RunManifest) -> dict[str, dict[str, str]]:
     """Return the manifest as key-value tables."""
     tables: dict[str, Mapping[str, Any]] = {
-        "Config": flat(manifest.config),
+        "Config": flatten_settings(manifest.config),
         "Data (SHA-256)": manifest.data,
         "Versions": manifest.sessions[-1].versions if manifest.sessions else {},
         "Sessions": {
@@ -402,22 +428,22 @@ def _details(manifest: RunManifest) -> dict[str, dict[str, str]]:
     formatted = {}
     for name, table in tables.items():
         if table:
-            formatted[name] = {key: shown(value) for key, value in table.items()}
+            formatted[name] = {key: format_setting(value) for key, value in table.items()}
     return formatted
 
 
-def flat(value: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
+def flatten_settings(value: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Flatten nested settings to dotted keys."""
     settings: dict[str, Any] = {}
     for key, inner in value.items():
         if isinstance(inner, Mapping) and inner:
-            settings |= flat(inner, f"{prefix}{key}.")
+            settings |= flatten_settings(inner, f"{prefix}{key}.")
         else:
             settings[f"{prefix}{key}"] = inner
     return settings
 
 
-def shown(value: object) -> str:
+def format_setting(value: object) -> str:
     """Format a setting's value as text."""
     if isinstance(value, str):
         return value

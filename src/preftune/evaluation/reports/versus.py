@@ -13,28 +13,28 @@ from markupsafe import Markup
 
 from preftune.data.records import Example, Message
 from preftune.evaluation.reports import words
-from preftune.evaluation.reports.charts import Interval, interval_chart
-from preftune.evaluation.reports.page import environment, save
-from preftune.evaluation.reports.side_by_side import marked
-from preftune.evaluation.verdict import Duel, Standings, best_model
-from preftune.language import speaking, t
-from preftune.runs.durable import explained, replace_file
-from preftune.runs.manifest import versions
-from preftune.statistics import Estimate, as_json
+from preftune.evaluation.reports.charts import IntervalRow, render_interval_chart
+from preftune.evaluation.reports.page import save_page, template_environment
+from preftune.evaluation.reports.side_by_side import highlight_differences
+from preftune.evaluation.verdict import HeadToHead, Standings, describe_best_model
+from preftune.language import t, use_language
+from preftune.runs.durable import explain_io_errors, write_atomically
+from preftune.runs.manifest import package_versions
+from preftune.statistics import Estimate, replace_non_finite
 
 if TYPE_CHECKING:
-    from preftune.evaluation.outcomes import Verdicts
+    from preftune.evaluation.outcomes import PairwiseOutcomes
 
-ANSWERS = "answers.html"
-PAGE = "comparison.html"
-FIGURES = "comparison.json"
-_OF_JUDGE = ("flips", "prefers_first", "unclear")
-SHOWN = 200
+ANSWERS_PAGE = "answers.html"
+COMPARISON_PAGE = "comparison.html"
+METRICS_JSON = "comparison.json"
+_JUDGE_STATISTICS = ("flips", "prefers_first", "unclear")
+MAX_SHOWN_PROMPTS = 200
 """The number of prompts shown for each pair of models."""
 
 
 @dataclass(frozen=True)
-class ShownDuel:
+class ShownResponsePair:
     """One prompt with the responses of two models, with their differences highlighted."""
 
     prompt: Sequence[Message]
@@ -45,23 +45,23 @@ class ShownDuel:
 
 
 @dataclass(frozen=True)
-class Side:
+class ModelPairSection:
     """Two models side by side."""
 
     first: str
     second: str
-    answers: list[ShownDuel]
+    answers: list[ShownResponsePair]
 
     def count(self, result: str) -> int:
         """Count the shown pairs with this result."""
         return sum(pair.result == result for pair in self.answers)
 
 
-def write(
+def write_judged_comparison(
     folder: Path,
     records: Sequence[Example],
     results: Standings,
-    verdicts: Verdicts,
+    verdicts: PairwiseOutcomes,
     facts: Mapping[str, Any],
     missing: int,
 ) -> Path:
@@ -76,47 +76,49 @@ def write(
         "ladder": [asdict(rating) for rating in results.ladder.ratings],
         "about_judge": {
             "longer_wins": asdict(results.longer_wins),
-            **{name: getattr(verdicts, name) for name in _OF_JUDGE},
+            **{name: getattr(verdicts, name) for name in _JUDGE_STATISTICS},
         },
         "records": [record.id for record in records],
         "outcomes": {
             f"{models[i]} against {models[j]}": outcome.tolist() for (i, j), outcome in verdicts.outcomes.items()
         },
-        "versions": versions(),
+        "versions": package_versions(),
     }
-    with explained("writing the comparison", folder):
-        replace_file(
-            folder / FIGURES, json.dumps(as_json(content), indent=1, ensure_ascii=False).encode("utf-8", "replace")
+    with explain_io_errors("writing the comparison", folder):
+        write_atomically(
+            folder / METRICS_JSON,
+            json.dumps(replace_non_finite(content), indent=1, ensure_ascii=False).encode("utf-8", "replace"),
         )
-    with speaking():
-        rates = [(_against(duel.first, duel.second), duel.win_rate) for duel in results.duels]
-        rows = [Interval(name, rate.value, rate.low, rate.high) for name, rate in rates]
-        page = _page(
+    with use_language():
+        rates = [(_pair_title(duel.first, duel.second), duel.win_rate) for duel in results.duels]
+        rows = [IntervalRow(name, rate.value, rate.low, rate.high) for name, rate in rates]
+        page = _render_page(
             records,
             facts,
             missing,
             verdicts.outcomes,
-            sentence=results.duels[0].sentence if len(models) == 2 else best_model(results.ladder),
-            files=[*facts["files"], FIGURES],
-            duels=[(duel, figures(duel)) for duel in results.duels],
-            chart=interval_chart(rows, title=t("Win rates, ties count half"), chance=0.5),
+            sentence=results.duels[0].sentence if len(models) == 2 else describe_best_model(results.ladder),
+            files=[*facts["files"], METRICS_JSON],
+            duels=[(duel, format_head_to_head_rows(duel)) for duel in results.duels],
+            chart=render_interval_chart(rows, title=t("Win rates, ties count half"), chance=0.5),
             ladder=results.ladder.ratings if len(models) > 2 else [],
-            judge=about_judge(results, verdicts),
+            judge=format_judge_rows(results, verdicts),
         )
-        return save(folder / PAGE, page)
+        return save_page(folder / COMPARISON_PAGE, page)
 
 
-def write_answers(folder: Path, records: Sequence[Example], facts: Mapping[str, Any], missing: int) -> Path:
+def write_unjudged_comparison(folder: Path, records: Sequence[Example], facts: Mapping[str, Any], missing: int) -> Path:
     """Write `answers.html`, the page of responses without a judge, and return its path."""
     unknown = {(0, other): [math.nan] * len(records) for other in range(1, len(facts["models"]))}
-    with speaking():
+    with use_language():
         sentence = t("Nobody has judged these answers yet.")
-        return save(
-            folder / ANSWERS, _page(records, facts, missing, unknown, sentence=sentence, files=facts["files"], duels=())
+        return save_page(
+            folder / ANSWERS_PAGE,
+            _render_page(records, facts, missing, unknown, sentence=sentence, files=facts["files"], duels=()),
         )
 
 
-def _page(
+def _render_page(
     records: Sequence[Example],
     metadata: Mapping[str, Any],
     missing: int,
@@ -126,29 +128,31 @@ def _page(
     """Render the page as HTML, with the first model next to each of the others."""
     models = list(metadata["models"])
     if len(models) == 2:
-        title = _against(*models)
+        title = _pair_title(*models)
     else:
         title = t("{n} models compared", n=len(models))
     sides = [
-        Side(models[0], models[pair[1]], list(_shown(records[:SHOWN], pair, outcome)))
+        ModelPairSection(
+            models[0], models[pair[1]], list(_build_response_pairs(records[:MAX_SHOWN_PROMPTS], pair, outcome))
+        )
         for pair, outcome in outcomes.items()
         if not pair[0]
     ]
-    page = environment().get_template("versus.html")
+    page = template_environment().get_template("versus.html")
     return page.render(title=title, facts=metadata, prompts=len(records), missing=missing, sides=sides, **context)
 
 
-def _against(first: str, second: str) -> str:
+def _pair_title(first: str, second: str) -> str:
     return t("{first} against {second}", first=first, second=second)
 
 
-def figures(duel: Duel) -> list[tuple[str, str, str, str]]:
+def format_head_to_head_rows(duel: HeadToHead) -> list[tuple[str, str, str, str]]:
     """Return the name, explanation, value and interval of each metric of a head-to-head result."""
 
     def between(estimate: Estimate) -> str:
-        return words.interval(estimate.low, estimate.high, "accuracy")
+        return words.format_interval(estimate.low, estimate.high, "accuracy")
 
-    share = words.share
+    share = words.format_percent
     chance = (
         "chance of such a difference between equal models, if the number of prompts was fixed before and you look once"
     )
@@ -172,39 +176,41 @@ def figures(duel: Duel) -> list[tuple[str, str, str, str]]:
             share(duel.longer),
             "",
         ),
-        (t("p-value"), t(chance), words.number(duel.p_value, 2), ""),
+        (t("p-value"), t(chance), words.format_number(duel.p_value, 2), ""),
         (t("Smallest win rate that would show"), seen, share(0.5 + duel.detectable), ""),
     ]
 
 
-def about_judge(results: Standings, verdicts: Verdicts) -> list[tuple[str, str, str]]:
+def format_judge_rows(results: Standings, verdicts: PairwiseOutcomes) -> list[tuple[str, str, str]]:
     """Return the name, explanation and value of each statistic on the judge: length bias, position bias, failures."""
     rows = [
         (
             "Prefers the longer answer",
             "where one answer wins; 50%: it ignores length",
-            words.share(results.longer_wins.value),
+            words.format_percent(results.longer_wins.value),
         )
     ]
     if verdicts.flips is not None:
-        rows.append(("Changes its choice with the order", "these pairs are ties", words.share(verdicts.flips)))
+        rows.append(("Changes its choice with the order", "these pairs are ties", words.format_percent(verdicts.flips)))
     if verdicts.prefers_first is not None:
         rows.append(
             (
                 "Prefers the answer shown first",
                 "both orders are asked, so this cancels",
-                words.share(verdicts.prefers_first),
+                words.format_percent(verdicts.prefers_first),
             )
         )
     if verdicts.unclear:
-        rows.append(("Pairs without a verdict", "left out", words.number(verdicts.unclear)))
+        rows.append(("Pairs without a verdict", "left out", words.format_number(verdicts.unclear)))
     return [(t(name), t(about), value) for name, about, value in rows]
 
 
-def _shown(records: Sequence[Example], pair: tuple[int, int], outcomes: Any) -> Iterator[ShownDuel]:
+def _build_response_pairs(
+    records: Sequence[Example], pair: tuple[int, int], outcomes: Any
+) -> Iterator[ShownResponsePair]:
     for record, outcome in zip(records, outcomes):
         turns = (Message("user", record.prompt),) if isinstance(record.prompt, str) else record.prompt
         answers = [record.responses[i] for i in pair]
-        texts = marked(*(answer.text for answer in answers))
+        texts = highlight_differences(*(answer.text for answer in answers))
         first, second = (text if answer.finished else text + " …" for text, answer in zip(texts, answers))
-        yield ShownDuel(turns, first, second, {1.0: "win", 0.5: "tie", 0.0: "loss"}.get(float(outcome), "none"))
+        yield ShownResponsePair(turns, first, second, {1.0: "win", 0.5: "tie", 0.0: "loss"}.get(float(outcome), "none"))

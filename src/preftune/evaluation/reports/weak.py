@@ -9,16 +9,16 @@ from pathlib import Path
 from typing import Any
 
 from preftune.evaluation.reports import words
-from preftune.evaluation.reports.charts import Interval, interval_chart
+from preftune.evaluation.reports.charts import IntervalRow, render_interval_chart
 from preftune.language import t
 
-RESULT_FILE = "weak_to_strong.json"
-MODELS = {"weak": "Weak model", "student": "Student", "ceiling": "Ceiling"}
+WEAK_TO_STRONG_FILE = "weak_to_strong.json"
+MODEL_TITLES = {"weak": "Weak model", "student": "Student", "ceiling": "Ceiling"}
 """The three models, with their names in a report."""
 
 
 @dataclass(frozen=True)
-class Gap:
+class WeakToStrongSummary:
     """The result of a run: a sentence, and the accuracies as a chart."""
 
     sentence: str
@@ -26,24 +26,24 @@ class Gap:
     facts: dict[str, str]
 
 
-def gap(run_dir: Path) -> Gap | None:
+def read_weak_to_strong_summary(run_dir: Path) -> WeakToStrongSummary | None:
     """Read the result of a weak-to-strong run. Returns None for other runs and for unfinished ones."""
-    file = run_dir / RESULT_FILE
+    file = run_dir / WEAK_TO_STRONG_FILE
     if not file.exists():
         return None
     result = json.loads(file.read_text())
     rows = [
-        Interval(t(name), result[model]["value"], result[model]["low"], result[model]["high"])
-        for model, name in MODELS.items()
+        IntervalRow(t(name), result[model]["value"], result[model]["low"], result[model]["high"])
+        for model, name in MODEL_TITLES.items()
     ]
-    facts = {t(name): words.quantity(result[model]["value"], "accuracy") for model, name in MODELS.items()}
-    chart = interval_chart(rows, title=t("Accuracy on held-out records"), chance=0.5)
-    return Gap(sentence(result), chart, facts)
+    facts = {t(name): words.format_quantity(result[model]["value"], "accuracy") for model, name in MODEL_TITLES.items()}
+    chart = render_interval_chart(rows, title=t("Accuracy on held-out records"), chance=0.5)
+    return WeakToStrongSummary(describe_recovered_gap(result), chart, facts)
 
 
-def sentence(result: Mapping[str, Any]) -> str:
+def describe_recovered_gap(result: Mapping[str, Any]) -> str:
     """Describe the three accuracies and the performance gap recovered (PGR)."""
-    rates = {model: f"{result[model]['value']:.1%}" for model in MODELS}
+    rates = {model: f"{result[model]['value']:.1%}" for model in MODEL_TITLES}
     text = t("Held-out accuracy: weak model {weak}, student {student}, ceiling {ceiling}.", **rates)
     recovered = result["recovered"]
     if recovered["value"] is None:

@@ -15,7 +15,7 @@ from preftune.language import t
 
 
 @dataclass(frozen=True)
-class Architecture:
+class GgufArchitecture:
     """How llama.cpp reads models of one type."""
 
     name: str
@@ -29,29 +29,29 @@ class Architecture:
 
 
 _GEMMA: dict[str, Any] = {"activation": "gelu_pytorch_tanh", "norms_from_zero": True}
-ARCHITECTURES: Mapping[str, Architecture] = {
-    "llama": Architecture("llama", pairs=True),
-    "mistral": Architecture("llama", pairs=True),
-    "qwen2": Architecture("qwen2"),
-    "qwen3": Architecture("qwen3"),
-    "gemma": Architecture("gemma", **_GEMMA),
-    "gemma2": Architecture("gemma2", **_GEMMA, windows=True),
-    "gemma3_text": Architecture("gemma3", **_GEMMA, windows=True),
-    "phi3": Architecture("phi3"),
+ARCHITECTURES: Mapping[str, GgufArchitecture] = {
+    "llama": GgufArchitecture("llama", pairs=True),
+    "mistral": GgufArchitecture("llama", pairs=True),
+    "qwen2": GgufArchitecture("qwen2"),
+    "qwen3": GgufArchitecture("qwen3"),
+    "gemma": GgufArchitecture("gemma", **_GEMMA),
+    "gemma2": GgufArchitecture("gemma2", **_GEMMA, windows=True),
+    "gemma3_text": GgufArchitecture("gemma3", **_GEMMA, windows=True),
+    "phi3": GgufArchitecture("phi3"),
 }
 """By `model_type` of transformers."""
-_YARN = {"attention_factor": None, "mscale": None, "beta_fast": 32, "beta_slow": 1, "truncate": True}
+_YARN_DEFAULTS = {"attention_factor": None, "mscale": None, "beta_fast": 32, "beta_slow": 1, "truncate": True}
 """The YaRN parameters that llama.cpp assumes."""
 
 
-def architecture(config: Any, model: str) -> Architecture:
+def get_gguf_architecture(config: Any, model: str) -> GgufArchitecture:
     """Return the GGUF architecture for a config. Raises UserError if the model would behave differently there."""
     kind = config.model_type
     if kind not in ARCHITECTURES:
         raise refusal(t("Preftune writes no GGUF file for models of type {kind}", kind), model)
     spec = ARCHITECTURES[kind]
     activation = getattr(config, "hidden_activation", None) or config.hidden_act
-    rope = whole_text_rope(config)
+    rope = get_full_attention_rope(config)
     scale = getattr(config, "query_pre_attn_scalar", None)
     rope_types = {"default", "linear", "yarn"}
     if spec.pairs:
@@ -64,7 +64,7 @@ def architecture(config: Any, model: str) -> Architecture:
         raise refusal(
             t("Preftune writes no GGUF file for {kind} with positions of type {type}", kind, rope["rope_type"]), model
         )
-    changed = [name for name, default in _YARN.items() if rope.get(name) not in (None, default)]
+    changed = [name for name, default in _YARN_DEFAULTS.items() if rope.get(name) not in (None, default)]
     if rope["rope_type"] == "yarn" and changed:
         raise refusal(t("the positions of this {kind} have their own {changed}", kind, changed[0]), model)
     if scale is not None and scale != config.head_dim:
@@ -85,18 +85,18 @@ def refusal(what: str, model: str) -> UserError:
     return UserError(what, where=model, fix=fix)
 
 
-def whole_text_rope(config: Any) -> dict[str, Any]:
+def get_full_attention_rope(config: Any) -> dict[str, Any]:
     """Return the RoPE parameters of the full-attention layers."""
     rope = config.rope_parameters
     return dict(rope.get("full_attention", rope))
 
 
-def describe(writer: Any, config: Any, known: Architecture) -> None:
+def write_hyperparameters(writer: Any, config: Any, known: GgufArchitecture) -> None:
     """Write the model's hyperparameters to a `gguf.GGUFWriter`."""
     import gguf
 
     heads = config.num_attention_heads
-    rope = whole_text_rope(config)
+    rope = get_full_attention_rope(config)
     head_dim = getattr(config, "head_dim", None) or config.hidden_size // heads
     layer_types = getattr(config, "layer_types", None) or []
     window = None
@@ -139,7 +139,7 @@ def describe(writer: Any, config: Any, known: Architecture) -> None:
         writer.add_final_logit_softcapping(config.final_logit_softcapping)
 
 
-def as_stored(name: str, tensor: Tensor, config: Any, known: Architecture) -> Tensor:
+def convert_weight_layout(name: str, tensor: Tensor, config: Any, known: GgufArchitecture) -> Tensor:
     """Convert the transformers weight `name` to the layout that llama.cpp expects."""
     if known.norms_from_zero and name.endswith("norm.weight"):
         return tensor.float() + 1
@@ -152,9 +152,9 @@ def as_stored(name: str, tensor: Tensor, config: Any, known: Architecture) -> Te
     return tensor
 
 
-def frequency_factors(config: Any) -> dict[str, Tensor]:
+def compute_rope_factors(config: Any) -> dict[str, Tensor]:
     """Return the tensors by which llama.cpp divides the RoPE frequencies of long-context (LongRoPE, Llama 3) models."""
-    rope = whole_text_rope(config)
+    rope = get_full_attention_rope(config)
     if rope["rope_type"] == "longrope":
         return {
             f"rope_factors_{length}.weight": torch.tensor(rope[f"{length}_factor"], dtype=torch.float32)

@@ -9,17 +9,22 @@ import typer
 
 from preftune.cli import options
 from preftune.cli.commands import command
-from preftune.config.choices import Form
-from preftune.config.missing import must_exist
+from preftune.config.choices import ExportFormat
+from preftune.config.missing import check_paths_exist
 
 if TYPE_CHECKING:
     from preftune.experiments.export.forms import Exported
 
-_MODEL = "A run, or any model: a folder, a Hub id, a .gguf file, or smollm2."
+_MODEL_HELP = "A run, or any model: a folder, a Hub id, a .gguf file, or smollm2."
 
 
 def export(
-    model: str | Path, output: str | Path, *, to: Form = "gguf", quantize: str = "f16", facts: str | Path | None = None
+    model: str | Path,
+    output: str | Path,
+    *,
+    to: ExportFormat = "gguf",
+    quantize: str = "f16",
+    facts: str | Path | None = None,
 ) -> Exported:
     """Write the model of a run, or any other one, to the folder `output`, as `preftune export` does.
 
@@ -32,11 +37,11 @@ def export(
     quantize: Type of the weights in a GGUF file: f16 as trained, q8_0 half the size, q4_k_m a third; or any other
       one of llama.cpp.
     """
-    from preftune.cli.api.errors import explained
-    from preftune.experiments.export.forms import write
+    from preftune.cli.api.errors import translate_errors
+    from preftune.experiments.export.forms import export_model
 
-    with explained():
-        return write(model, Path(output), to, quantize.lower(), facts)
+    with translate_errors():
+        return export_model(model, Path(output), to, quantize.lower(), facts)
 
 
 @command(
@@ -45,17 +50,17 @@ def export(
     "preftune export runs/dpo --facts price-list.xlsx --output my-model",
     "preftune export runs/dpo --to adapter --output my-adapter",
 )
-@options.like(export)
+@options.add_options_from(export)
 def export_command(
-    model: Annotated[str, typer.Argument(metavar="RUN", help=_MODEL, show_default=False)],
+    model: Annotated[str, typer.Argument(metavar="RUN", help=_MODEL_HELP, show_default=False)],
     output: Annotated[Path, typer.Option(help="Folder to write to.", show_default=False)],
     **given: Any,
 ) -> None:
     """Export a trained model: as a GGUF file for Ollama and LM Studio, as a merged folder, or as its adapter."""
-    must_exist(model=model)
-    from preftune.cli.console import say
+    check_paths_exist(model=model)
+    from preftune.cli.console import print_result
 
     exported = export(model, output, **given)
-    say(str(exported.path))
+    print_result(str(exported.path))
     if exported.left:
-        say(exported.left)
+        print_result(exported.left)

@@ -9,12 +9,12 @@ from typing import Any
 from preftune.data.packing.chat import ChatTokenizer
 
 Turns = Sequence[tuple[str, str]]
-_TEXTS = {"system": "preftune0system", "user": "preftune0question", "assistant": "preftune0answer"}
-_SYSTEM, _USER, _ASSISTANT = _TEXTS.items()
+_PLACEHOLDERS = {"system": "preftune0system", "user": "preftune0question", "assistant": "preftune0answer"}
+_SYSTEM, _USER, _ASSISTANT = _PLACEHOLDERS.items()
 
 
 @dataclass(frozen=True)
-class Frames:
+class TurnFrames:
     """The fixed strings that a chat template puts around each turn."""
 
     opening: str
@@ -33,24 +33,24 @@ class Frames:
         return rendered + self.cue
 
 
-def modelfile(chat: ChatTokenizer, file: str) -> str:
+def build_modelfile(chat: ChatTokenizer, file: str) -> str:
     """Return the Modelfile for the GGUF file named `file` in the same folder.
 
     A chat template that is more than fixed strings around turns is omitted; Ollama can read some from the GGUF file.
     """
-    frames = find_frames(chat) if chat.tokenizer.chat_template else None
+    frames = infer_turn_frames(chat) if chat.tokenizer.chat_template else None
     stop_tokens = [chat.tokenizer.convert_ids_to_tokens(end) for end in sorted(chat.turn_ends)]
     # Ollama's default penalty is 1.1, which changes even greedy decoding.
     lines = [f"FROM ./{file}", "PARAMETER repeat_penalty 1"]
     if frames is not None:
-        template = in_go(frames)
+        template = render_go_template(frames)
         if '"""' not in template:
             lines.append(f'TEMPLATE """{template}"""')
     lines += [f'PARAMETER stop "{token}"' for token in stop_tokens]
     return "\n".join(lines) + "\n"
 
 
-def in_go(frames: Frames) -> str:
+def render_go_template(frames: TurnFrames) -> str:
     """Render the frames as a Go template. Without a system role, the system prompt starts the first user turn."""
     inline_system = "system" not in frames.turns
     parts = []
@@ -72,7 +72,7 @@ def _escape_go(text: str) -> str:
     return text.replace("{{", '{{ "{{" }}')
 
 
-def find_frames(chat: ChatTokenizer) -> Frames | None:
+def infer_turn_frames(chat: ChatTokenizer) -> TurnFrames | None:
     """Infer the frames of a chat template, or return None if no frames reproduce its output."""
     bos = chat.tokenizer.bos_token or ""
     adds_bos = bool(bos) and chat.tokenizer("a").input_ids[:1] == [chat.tokenizer.bos_token_id]
@@ -83,18 +83,18 @@ def find_frames(chat: ChatTokenizer) -> Frames | None:
         return text.removeprefix(bos) if adds_bos else text  # avoid a double BOS
 
     try:
-        start, between, again, end = _split(write(_USER, _ASSISTANT, _USER))
-        after_user = _split(write(_USER, cue=False))[-1]
-        after_answer = _split(write(_USER, _ASSISTANT, cue=False))[-1]
+        start, between, again, end = _split_at_placeholders(write(_USER, _ASSISTANT, _USER))
+        after_user = _split_at_placeholders(write(_USER, cue=False))[-1]
+        after_answer = _split_at_placeholders(write(_USER, _ASSISTANT, cue=False))[-1]
         before_user = again.removeprefix(after_answer)
         turns = {
             "user": (before_user, after_user),
             "assistant": (between.removeprefix(after_user), after_answer),
         }
-        frames = Frames(start.removesuffix(before_user), turns, end.removeprefix(after_user))
+        frames = TurnFrames(start.removesuffix(before_user), turns, end.removeprefix(after_user))
         probes: list[tuple[tuple[str, str], ...]] = [(_USER,), (_USER, _ASSISTANT, _USER)]
         if chat.template.takes_system:
-            before, after, _ = _split(write(_SYSTEM, _USER))
+            before, after, _ = _split_at_placeholders(write(_SYSTEM, _USER))
             turns["system"] = (before, after.removesuffix(before_user))
             probes += [(_SYSTEM, *probe) for probe in probes]
         if all(frames.write(probe) == write(*probe) for probe in probes):
@@ -104,8 +104,8 @@ def find_frames(chat: ChatTokenizer) -> Frames | None:
         return None
 
 
-def _split(text: str) -> list[str]:
+def _split_at_placeholders(text: str) -> list[str]:
     """Split a rendered conversation at the placeholder contents of its turns."""
-    for marker in _TEXTS.values():
+    for marker in _PLACEHOLDERS.values():
         text = text.replace(marker, "\0")
     return text.split("\0")

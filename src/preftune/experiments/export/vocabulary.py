@@ -14,33 +14,36 @@ from preftune.experiments.export.architectures import refusal
 from preftune.language import t
 
 _GPT2 = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
-_SHORT = "(?i:'s|'t|'re|'ve|'m|'ll|'d)"
+_CONTRACTIONS = "(?i:'s|'t|'re|'ve|'m|'ll|'d)"
 _SPACES = r"\s*[\r\n]+|\s+(?!\S)|\s+"
 _REST = rf"| ?[^\s\p{{L}}\p{{N}}]+[\r\n]*|{_SPACES}"
 _WORD = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]"
 _CASED = rf"{_WORD}*[\p{{Ll}}\p{{Lm}}\p{{Lo}}\p{{M}}]+%s|{_WORD}+[\p{{Ll}}\p{{Lm}}\p{{Lo}}\p{{M}}]*%s"
-CUTS: tuple[tuple[str, bool, tuple[str, ...]], ...] = (
+PRE_TOKENIZERS: tuple[tuple[str, bool, tuple[str, ...]], ...] = (
     ("gpt-2", False, (_GPT2,)),
     ("smollm", False, (r"\p{N}", _GPT2)),
-    ("qwen2", False, (rf"{_SHORT}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{_REST}",)),
-    ("llama-bpe", True, (rf"{_SHORT}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}{_REST}",)),
-    ("dbrx", False, (rf"{_SHORT}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}{_REST}",)),
+    ("qwen2", False, (rf"{_CONTRACTIONS}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{_REST}",)),
+    ("llama-bpe", True, (rf"{_CONTRACTIONS}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}{_REST}",)),
+    ("dbrx", False, (rf"{_CONTRACTIONS}|[^\r\n\p{{L}}\p{{N}}]?\p{{L}}+|\p{{N}}{{1,3}}{_REST}",)),
     ("tekken", True, (_CASED % ("", "") + rf"|\p{{N}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",)),
     (
         "gpt-4o",
         False,
-        (_CASED % (f"{_SHORT}?", f"{_SHORT}?") + rf"|\p{{N}}{{1,3}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",),
+        (
+            _CASED % (f"{_CONTRACTIONS}?", f"{_CONTRACTIONS}?")
+            + rf"|\p{{N}}{{1,3}}| ?[^\s\p{{L}}\p{{N}}]+[\r\n/]*|{_SPACES}",
+        ),
     ),
 )
 """llama.cpp's pre-tokenizers: the name, the value of `ignore_merges`, and the regular expressions."""
-PROBE = (
+PROBE_TEXT = (
     "It's WE'LL I'm iPhone HTTPServer naïve cafe\u0301 Ünï 東京 слово ३४ ½ 1234567 3.14 x2y "
     "  two   spaces\t\ttabs\n\n\nlines \r\n  end?!\n /path//\n a_b (c) 'quoted' #1 ... 🙂🙂 हिन्दी  "
 )
 """A text that each pre-tokenizer splits differently."""
 
 
-def describe(writer: Any, chat: ChatTokenizer, embeddings: int, model: str) -> None:
+def write_tokenizer(writer: Any, chat: ChatTokenizer, embeddings: int, model: str) -> None:
     """Write the tokenizer and chat template to a `gguf.GGUFWriter`. Raises UserError for an unsupported tokenizer."""
     import gguf
 
@@ -54,12 +57,14 @@ def describe(writer: Any, chat: ChatTokenizer, embeddings: int, model: str) -> N
     tokens, token_types = _list_tokens(chat, bpe, embeddings)
     if "ByteLevel" in json.dumps(spec["pre_tokenizer"]):
         writer.add_tokenizer_model("gpt2")
-        writer.add_tokenizer_pre(_cut(tokenizer.backend_tokenizer.pre_tokenizer, bpe["ignore_merges"], model))
+        writer.add_tokenizer_pre(
+            _identify_pre_tokenizer(tokenizer.backend_tokenizer.pre_tokenizer, bpe["ignore_merges"], model)
+        )
         writer.add_token_merges([" ".join(pair) for pair in merges])
     elif bpe["byte_fallback"]:
         writer.add_tokenizer_model("llama")
         writer.add_tokenizer_pre("default")
-        writer.add_token_scores(_scores(tokens, merges))
+        writer.add_token_scores(_compute_merge_scores(tokens, merges))
         for token_id, token_type in enumerate(token_types):
             if token_type == gguf.TokenType.USER_DEFINED:
                 tokens[token_id] = tokens[token_id].replace("▁", " ")
@@ -72,7 +77,7 @@ def describe(writer: Any, chat: ChatTokenizer, embeddings: int, model: str) -> N
         raise refusal("llama.cpp does not know this tokenizer", model)
     writer.add_token_list(tokens)
     writer.add_token_types(token_types)
-    _special(writer, chat)
+    _write_special_tokens(writer, chat)
 
 
 def _list_tokens(chat: ChatTokenizer, bpe: dict[str, Any], vocab_size: int) -> tuple[list[str], list[Any]]:
@@ -94,7 +99,7 @@ def _list_tokens(chat: ChatTokenizer, bpe: dict[str, Any], vocab_size: int) -> t
     return tokens, token_types
 
 
-def name_for(chat: ChatTokenizer, model: str) -> str:
+def choose_model_name(chat: ChatTokenizer, model: str) -> str:
     """Return the model name to store. If it contains "phi-3", llama.cpp strips whitespace after control tokens."""
     name = re.sub("phi-?3", "phi 3", model, flags=re.IGNORECASE)
     rstrip_by_token = {token.content: token.rstrip for token in chat.tokenizer.added_tokens_decoder.values()}
@@ -109,18 +114,18 @@ def name_for(chat: ChatTokenizer, model: str) -> str:
     return f"{name} (phi-3 tokenizer)"
 
 
-def _cut(pre_tokenizer: PreTokenizer, ignore_merges: bool, model: str) -> str:
+def _identify_pre_tokenizer(pre_tokenizer: PreTokenizer, ignore_merges: bool, model: str) -> str:
     """Return the name of llama.cpp's pre-tokenizer that splits the probe text in the same way."""
-    expected = pre_tokenizer.pre_tokenize_str(PROBE)
-    for name, ignores_merges, expressions in CUTS:
+    expected = pre_tokenizer.pre_tokenize_str(PROBE_TEXT)
+    for name, ignores_merges, expressions in PRE_TOKENIZERS:
         steps = [Split(Regex(expression), "isolated") for expression in expressions]
         candidate = Sequence([*steps, ByteLevel(add_prefix_space=False, use_regex=False)])
-        if ignores_merges == ignore_merges and candidate.pre_tokenize_str(PROBE) == expected:
+        if ignores_merges == ignore_merges and candidate.pre_tokenize_str(PROBE_TEXT) == expected:
             return name
     raise refusal("this tokenizer cuts texts in a way for which Preftune has no name of llama.cpp", model)
 
 
-def _scores(tokens: list[str], merges: list[list[str]]) -> list[float]:
+def _compute_merge_scores(tokens: list[str], merges: list[list[str]]) -> list[float]:
     """Score each token by its negated merge rank, because llama.cpp merges the highest-scoring pair first."""
     ranks: dict[str, int] = {}
     for pair in merges:
@@ -128,7 +133,7 @@ def _scores(tokens: list[str], merges: list[list[str]]) -> list[float]:
     return [-float(ranks.get(token, len(ranks))) for token in tokens]
 
 
-def _special(writer: Any, chat: ChatTokenizer) -> None:
+def _write_special_tokens(writer: Any, chat: ChatTokenizer) -> None:
     """Write the special tokens and the chat template, so that the same tokens end a turn in llama.cpp."""
     tokenizer = chat.tokenizer
     eos = chat.turn_end if tokenizer.eos_token_id is None else tokenizer.eos_token_id

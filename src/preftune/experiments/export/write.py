@@ -16,19 +16,25 @@ from torch import Tensor
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.errors import UserError
 from preftune.experiments.export import vocabulary
-from preftune.experiments.export.architectures import architecture, as_stored, describe, frequency_factors, refusal
+from preftune.experiments.export.architectures import (
+    compute_rope_factors,
+    convert_weight_layout,
+    get_gguf_architecture,
+    refusal,
+    write_hyperparameters,
+)
 from preftune.language import t
 from preftune.models.load import ModelSource, read_config
 from preftune.runs.packages import import_package
 from preftune.runs.progress import meter
 
-TYPES = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0")
+NATIVE_TYPES = ("f32", "f16", "bf16", "q8_0", "q5_1", "q5_0", "q4_1", "q4_0")
 """Quantization types that are written directly; llama.cpp produces the others from f16."""
-SMALL = TYPES[4:]
+LOW_BIT_TYPES = NATIVE_TYPES[4:]
 """Low-bit types, with which the input embeddings and the LM head are kept at 8 bits."""
 
 
-_PART = "language_model."
+_TEXT_MODEL_PREFIX = "language_model."
 """Substring in the names of a vision-language model's text weights."""
 
 
@@ -39,32 +45,34 @@ def write_gguf(folder: Path, tokenizer: ChatTokenizer, file: Path, kind: str, na
     """
     gguf = import_package("gguf", extra="gguf")
     config = read_config(ModelSource(name, str(folder))).get_text_config()
-    spec = architecture(config, name)
+    spec = get_gguf_architecture(config, name)
     arch_id = next(number for number, text in gguf.MODEL_ARCH_NAMES.items() if text == spec.name)
     name_map = gguf.get_tensor_name_map(arch_id, config.num_hidden_layers)
-    locations = _text_part(_tensors(folder))
+    locations = _locate_text_weights(_list_tensors(folder))
     if config.tie_word_embeddings:
         locations.pop("lm_head.weight", None)
     embeddings = next(key for key in locations if key.endswith("embed_tokens.weight"))
 
     writer = gguf.GGUFWriter(None, spec.name)
     writer.add_type("model")
-    writer.add_name(vocabulary.name_for(tokenizer, name))
+    writer.add_name(vocabulary.choose_model_name(tokenizer, name))
     writer.add_file_type(gguf.LlamaFileType["ALL_F32" if kind == "f32" else f"MOSTLY_{kind.upper()}"])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-    describe(writer, config, spec)
-    vocabulary.describe(writer, tokenizer, _shape(locations[embeddings])[0], name)
+    write_hyperparameters(writer, config, spec)
+    vocabulary.write_tokenizer(writer, tokenizer, _read_shape(locations[embeddings])[0], name)
 
     planned: dict[str, tuple[str, Any]] = {}
     for key, location in locations.items():
         gguf_name = name_map.get_name(key, try_suffixes=(".weight", ".bias"))
         if gguf_name is None:
             raise refusal(t("llama.cpp's {name} has no {key}", spec.name, key), name)
-        shape = _shape(location)
-        quant_type = _type(gguf, gguf_name, shape, kind)
+        shape = _read_shape(location)
+        quant_type = _choose_quant_type(gguf, gguf_name, shape, kind)
         planned[gguf_name] = (key, quant_type)
-        writer.add_tensor_info(gguf_name, shape, np.dtype(np.float32), _bytes(gguf, shape, quant_type), quant_type)
-    factors = frequency_factors(config)
+        writer.add_tensor_info(
+            gguf_name, shape, np.dtype(np.float32), _count_bytes(gguf, shape, quant_type), quant_type
+        )
+    factors = compute_rope_factors(config)
     for gguf_name, tensor in factors.items():
         writer.add_tensor(gguf_name, tensor.numpy())
 
@@ -79,7 +87,9 @@ def write_gguf(folder: Path, tokenizer: ChatTokenizer, file: Path, kind: str, na
                 shard, source_name = locations[key]
                 with safe_open(shard, framework="pt") as tensors:
                     writer.write_tensor_data(
-                        _packed(gguf, as_stored(key, tensors.get_tensor(source_name), config, spec), quant_type)
+                        _quantize(
+                            gguf, convert_weight_layout(key, tensors.get_tensor(source_name), config, spec), quant_type
+                        )
                     )
                 progress.at(done)
         for tensor in factors.values():
@@ -92,29 +102,29 @@ def write_gguf(folder: Path, tokenizer: ChatTokenizer, file: Path, kind: str, na
         temporary.unlink(missing_ok=True)
 
 
-def _text_part(tensors: dict[Path, list[str]]) -> dict[str, tuple[Path, str]]:
+def _locate_text_weights(tensors: dict[Path, list[str]]) -> dict[str, tuple[Path, str]]:
     """Map each weight's name in a text-only model to its file and stored name. Vision weights are dropped."""
     locations = {name: (file, name) for file, names in tensors.items() for name in names}
-    if not any(_PART in name for name in locations):
+    if not any(_TEXT_MODEL_PREFIX in name for name in locations):
         return locations
     text_locations = {}
     for name, location in locations.items():
-        if _PART in name or name == "lm_head.weight":
-            text_name = name.partition(_PART)[2] or name
+        if _TEXT_MODEL_PREFIX in name or name == "lm_head.weight":
+            text_name = name.partition(_TEXT_MODEL_PREFIX)[2] or name
             if not text_name.startswith(("model.", "lm_head.")):
                 text_name = f"model.{text_name}"
             text_locations[text_name] = location
     return text_locations
 
 
-def _shape(location: tuple[Path, str]) -> list[int]:
+def _read_shape(location: tuple[Path, str]) -> list[int]:
     file, name = location
     with safe_open(file, framework="pt") as tensors:
         shape: list[int] = tensors.get_slice(name).get_shape()
     return shape
 
 
-def _tensors(folder: Path) -> dict[Path, list[str]]:
+def _list_tensors(folder: Path) -> dict[Path, list[str]]:
     """List the weight names in each shard, without the RoPE frequencies that some old checkpoints store."""
     index = folder / "model.safetensors.index.json"
     files = ["model.safetensors"]
@@ -130,23 +140,23 @@ def _tensors(folder: Path) -> dict[Path, list[str]]:
     return names
 
 
-def _type(gguf: Any, name: str, shape: list[int], kind: str) -> Any:
+def _choose_quant_type(gguf: Any, name: str, shape: list[int], kind: str) -> Any:
     """Choose a tensor's storage type. Vectors use fp32, and rows that do not fill whole blocks use fp16."""
     types = gguf.GGMLQuantizationType
     if len(shape) == 1:
         return types.F32
-    if kind in SMALL and name in ("token_embd.weight", "output.weight"):
+    if kind in LOW_BIT_TYPES and name in ("token_embd.weight", "output.weight"):
         kind = "q8_0"
     quant_type = types[kind.upper()]
     block_size = gguf.GGML_QUANT_SIZES[quant_type][0]
     return quant_type if shape[-1] % block_size == 0 else types.F16
 
 
-def _bytes(gguf: Any, shape: list[int], quant_type: Any) -> int:
+def _count_bytes(gguf: Any, shape: list[int], quant_type: Any) -> int:
     block_size, bytes_per_block = gguf.GGML_QUANT_SIZES[quant_type]
     return int(np.prod(shape)) // block_size * bytes_per_block
 
 
-def _packed(gguf: Any, tensor: Tensor, quant_type: Any) -> Any:
+def _quantize(gguf: Any, tensor: Tensor, quant_type: Any) -> Any:
     """Quantize a tensor to the bytes that are stored in the file."""
     return gguf.quants.quantize(tensor.to(torch.float32).contiguous().numpy(), quant_type)

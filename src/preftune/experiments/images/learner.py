@@ -19,13 +19,13 @@ from torch import Tensor, nn
 
 from preftune.config.run import LoraConfig
 from preftune.errors import UserError
-from preftune.experiments.images.methods import Errors, ImageConfig
-from preftune.experiments.images.pairs import Pair, pixels
-from preftune.experiments.images.pipeline import ImageModel, load, locate
+from preftune.experiments.images.methods import DenoisingErrors, ImageConfig
+from preftune.experiments.images.pairs import ImagePair, load_image_batch
+from preftune.experiments.images.pipeline import ImageModel, load_pipeline, locate_pipeline
 from preftune.language import t
 from preftune.losses.metrics import Metrics
-from preftune.runs.durable import explained, sync_directory, sync_file
-from preftune.training.learner import Interrupted, Stepper, Sums, evaluated
+from preftune.runs.durable import explain_io_errors, sync_directory, sync_file
+from preftune.training.learner import BaseLearner, Interrupted, MetricAccumulator, summarize_evaluation
 from preftune.training.sharding import is_sharded
 
 
@@ -37,7 +37,7 @@ def make_trainable(images: ImageModel, config: ImageConfig, compares: bool) -> A
     denoiser = images.denoiser
     reference: Any = None
     if compares and config.reference:
-        reference = getattr(load(locate(config.reference)), images.part, None)
+        reference = getattr(load_pipeline(locate_pipeline(config.reference)), images.part, None)
         if type(reference) is not type(denoiser):
             raise UserError(
                 t("the reference has no {kind}", type(denoiser).__name__),
@@ -90,10 +90,10 @@ def save_pipeline(images: ImageModel, path: Path) -> None:
     """Save the pipeline atomically as a diffusers folder. Adapters are merged, and also saved to `adapter/`."""
     temporary = path.with_name(f".tmp-{path.name}")
     shutil.rmtree(temporary, ignore_errors=True)
-    with explained("writing the final model", path):
+    with explain_io_errors("writing the final model", path):
         temporary.mkdir(parents=True)
         if getattr(images.denoiser, "peft_config", None):
-            _merge(images, temporary / "adapter")
+            _save_and_merge_adapters(images, temporary / "adapter")
         images.pipeline.save_pretrained(temporary, safe_serialization=True)
         for written in temporary.rglob("*"):
             if written.is_dir():
@@ -105,7 +105,7 @@ def save_pipeline(images: ImageModel, path: Path) -> None:
         sync_directory(path.parent)
 
 
-def _merge(images: ImageModel, folder: Path) -> None:
+def _save_and_merge_adapters(images: ImageModel, folder: Path) -> None:
     """Save the adapters for `load_lora_weights`, then merge them into the weights."""
     from peft import get_peft_model_state_dict
 
@@ -120,12 +120,12 @@ def _merge(images: ImageModel, folder: Path) -> None:
     denoiser.unload_lora()
 
 
-EVALUATION = 2**32
+EVAL_SEED_STEP = 2**32
 """Step number that seeds the noise of evaluations, so that it is the same every time."""
 
 
 @dataclass(frozen=True)
-class NoiseDraw:
+class NoiseSample:
     """The random choices for one row. They depend only on seed, step and row index, so resuming reproduces them."""
 
     level: int
@@ -133,16 +133,16 @@ class NoiseDraw:
     noise: int
 
     @staticmethod
-    def of(seed: int, step: int, place: int, levels: int, empty_prompts: float) -> NoiseDraw:
+    def of(seed: int, step: int, place: int, levels: int, empty_prompts: float) -> NoiseSample:
         """Sample the choices for row `place` of step `step`."""
         rng = np.random.default_rng([seed, step, place])
         level = int(rng.integers(levels))
         without_prompt = bool(rng.random() < empty_prompts)
         noise_seed = int(rng.integers(2**63))
-        return NoiseDraw(level, without_prompt, noise_seed)
+        return NoiseSample(level, without_prompt, noise_seed)
 
 
-class ImageLearner(Stepper):
+class ImageLearner(BaseLearner):
     """Trains the denoiser of a pipeline. All images of a row get the same noise at the same level."""
 
     counts = "images"
@@ -166,7 +166,7 @@ class ImageLearner(Stepper):
         """Yield the loss and metrics of each micro-batch. They sum to those of the whole step."""
         size = self.config.pairs_per_microbatch
         draws = [
-            NoiseDraw.of(self.config.seed, index, row, len(self.images.levels.time), self.options.empty_prompts)
+            NoiseSample.of(self.config.seed, index, row, len(self.images.levels.time), self.options.empty_prompts)
             for row in range(len(records))
         ]
         for start in range(0, len(records), size)[self.world.rank :: self.world.size]:
@@ -175,11 +175,11 @@ class ImageLearner(Stepper):
             losses, metrics = self.options.loss(self.errors(records[start : start + size], draws[start : start + size]))
             yield losses.sum() / len(records), metrics
 
-    def errors(self, pairs: Sequence[Pair], draws: Sequence[NoiseDraw]) -> Errors:
+    def errors(self, pairs: Sequence[ImagePair], draws: Sequence[NoiseSample]) -> DenoisingErrors:
         """Compute the [B, N] denoising errors of the model and the reference, for B rows with N images each."""
         images = self.images
         columns = len(self.options.images)
-        clean = images.encode(pixels([file for pair in pairs for file in pair.files], images.resolution))
+        clean = images.encode(load_image_batch([file for pair in pairs for file in pair.files], images.resolution))
         noises = [torch.randn(clean.shape[1:], generator=torch.Generator().manual_seed(draw.noise)) for draw in draws]
         noise = torch.stack(noises).repeat_interleave(columns, 0).to(clean.device)
         level = torch.tensor([draw.level for draw in draws]).repeat_interleave(columns)
@@ -195,7 +195,7 @@ class ImageLearner(Stepper):
         shares = torch.tensor([pair.share for pair in pairs], device=clean.device)
         policy_errors = compute_errors(self.model)
         reference_errors = self._run_reference(compute_errors) if self.compares else None
-        return Errors(policy_errors, reference_errors, shares)
+        return DenoisingErrors(policy_errors, reference_errors, shares)
 
     @torch.no_grad()
     def _run_reference(self, compute_errors: Callable[[Any], Tensor]) -> Tensor:
@@ -217,8 +217,8 @@ class ImageLearner(Stepper):
     ) -> dict[str, float]:
         """Compute the loss and metrics on held-out rows, with the same noise every time."""
         self.model.eval()
-        sums = Sums()
-        for done, (loss, metrics) in enumerate(self.losses(records, EVALUATION, should_stop), 1):
+        sums = MetricAccumulator()
+        for done, (loss, metrics) in enumerate(self.losses(records, EVAL_SEED_STEP, should_stop), 1):
             sums.add(loss, metrics)
             on_batch(min(len(records), done * self.config.pairs_per_microbatch * self.world.size))
-        return evaluated(self.world.sum_numbers(sums.read()))
+        return summarize_evaluation(self.world.sum_numbers(sums.read()))

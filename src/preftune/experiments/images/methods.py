@@ -95,14 +95,14 @@ class ImageConfig(RunConfig):
         return self
 
     @property
-    def less_memory(self) -> str:
+    def out_of_memory_advice(self) -> str:
         """Advice for an out-of-memory error."""
         less = t("Run the same command again with pairs_per_microbatch below {pairs}.", self.pairs_per_microbatch)
         return less + t(" If it is 1, start a new run with gradient_checkpointing=true, lora={} or a lower resolution.")
 
 
 @dataclass(frozen=True)
-class Errors:
+class DenoisingErrors:
     """The [B, N] denoising errors of a micro-batch, with one column for each of the method's `images`."""
 
     policy: Tensor
@@ -123,7 +123,7 @@ class ImageOptions(Section):
         ),
     )
 
-    def loss(self, errors: Errors) -> tuple[Tensor, Metrics]:
+    def loss(self, errors: DenoisingErrors) -> tuple[Tensor, Metrics]:
         """Return the [B] losses and the metrics."""
         return errors.policy[:, 0], {}
 
@@ -138,7 +138,7 @@ class DiffusionDPOOptions(ImageOptions):
         description="smaller allows more distance from the reference model; 2000 to 5000 for Stable Diffusion",
     )
 
-    def loss(self, errors: Errors) -> tuple[Tensor, Metrics]:
+    def loss(self, errors: DenoisingErrors) -> tuple[Tensor, Metrics]:
         """Return the [B] losses and the metrics."""
         assert errors.reference is not None
         chosen, rejected = errors.policy.unbind(1)
@@ -161,11 +161,11 @@ class DiffusionDPOOptions(ImageOptions):
         return loss, metrics
 
 
-image_method = partial(Method, prepare="preftune.experiments.images.prepare:ImageRun", config_base=ImageConfig)
+make_image_method = partial(Method, prepare="preftune.experiments.images.prepare:ImageRun", config_base=ImageConfig)
 """Builds a `Method` whose `options` are `ImageOptions`."""
 
 ROWS = (
-    image_method(
+    make_image_method(
         name="diffusion_dpo",
         title="Diffusion-DPO",
         paper="2311.12908",
@@ -180,7 +180,7 @@ ROWS = (
         reference=always,
         aliases=("dpo_diffusion", "image_dpo"),
     ),
-    image_method(
+    make_image_method(
         name="diffusion_sft",
         title="Fine-tuning of image models",
         paper="2112.10752",

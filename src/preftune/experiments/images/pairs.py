@@ -16,15 +16,15 @@ import torch
 from PIL import Image, ImageOps, UnidentifiedImageError
 from torch import Tensor
 
-from preftune.data.dataset import Dropped
-from preftune.data.formats.files import DataSource, sha256, sources
-from preftune.data.formats.order import ordering, preferences
+from preftune.data.dataset import DroppedRow
+from preftune.data.formats.files import DataSource, hash_sources, resolve_sources
+from preftune.data.formats.order import pairwise_preferences, response_quality_values
 from preftune.data.formats.table import FORMATS
-from preftune.data.held_out import choose_split_rule, split
-from preftune.data.lineage import judgements_of
-from preftune.data.reasons import RowError, advice, meaning
+from preftune.data.held_out import choose_split_rule, split_examples
+from preftune.data.lineage import collect_annotation_ids
+from preftune.data.reasons import RowError, get_reason_fix, get_reason_meaning
 from preftune.data.records import Example
-from preftune.data.tables.columns import value_at
+from preftune.data.tables.columns import get_value_at
 from preftune.errors import UserError
 from preftune.experiments.images.methods import ImageConfig, ImageData
 from preftune.home import cache_home
@@ -32,7 +32,7 @@ from preftune.language import t
 
 
 @dataclass(frozen=True)
-class Pair:
+class ImagePair:
     """One row: a prompt and its image files, the preferred one first."""
 
     id: str
@@ -49,27 +49,29 @@ class Pair:
 
 
 @dataclass(frozen=True)
-class Table:
+class ImageTable:
     """The rows of a data section, and a SHA-256 of the table and all its images."""
 
-    pairs: list[Pair]
+    pairs: list[ImagePair]
     hashes: dict[str, str]
     judgements: dict[str, str] = field(default_factory=dict)
     """The human annotations behind the rows, by feedback project."""
 
 
-def read_tables(config: ImageConfig, columns: Sequence[str], resolution: int) -> tuple[Table, Table | None]:
+def read_image_splits(
+    config: ImageConfig, columns: Sequence[str], resolution: int
+) -> tuple[ImageTable, ImageTable | None]:
     """Read the training rows and, if configured, held-out rows: from `eval_data`, or split from `data` by prompt.
 
     Raises UserError, with file and line, if a row lacks a prompt or image file, or an image is broken or too small.
     """
-    train = read_table(config.data, columns, resolution)
+    train = read_image_table(config.data, columns, resolution)
     held_out = None
     if config.eval_data is not None:
-        held_out = read_table(config.eval_data, columns, resolution)
+        held_out = read_image_table(config.eval_data, columns, resolution)
     elif config.eval_fraction:
-        eval_prompts = _held_out({pair.prompt for pair in train.pairs}, config)
-        held_out = Table([pair for pair in train.pairs if pair.prompt in eval_prompts], {})
+        eval_prompts = _select_eval_prompts({pair.prompt for pair in train.pairs}, config)
+        held_out = ImageTable([pair for pair in train.pairs if pair.prompt in eval_prompts], {})
         train = replace(train, pairs=[pair for pair in train.pairs if pair.prompt not in eval_prompts])
         if not train.pairs:
             raise UserError(
@@ -78,15 +80,15 @@ def read_tables(config: ImageConfig, columns: Sequence[str], resolution: int) ->
                 fix="Give `eval_data` instead.",
             )
     if held_out and config.eval_limit:
-        held_out = Table(held_out.pairs[: config.eval_limit], held_out.hashes)
+        held_out = ImageTable(held_out.pairs[: config.eval_limit], held_out.hashes)
     return train, held_out
 
 
-def _held_out(prompts: Set[str], config: ImageConfig) -> set[str]:
+def _select_eval_prompts(prompts: Set[str], config: ImageConfig) -> set[str]:
     """Return the prompts that the run holds out for evaluation."""
     rule = choose_split_rule(config)
     if not isinstance(rule, int):
-        _, held_out = split([Example(prompt, ()) for prompt in prompts], config.eval_fraction, rule)
+        _, held_out = split_examples([Example(prompt, ()) for prompt in prompts], config.eval_fraction, rule)
         return {str(example.prompt) for example in held_out}
     order = np.random.default_rng(rule).permutation(len(prompts))
     count = max(1, round(len(prompts) * config.eval_fraction))
@@ -94,58 +96,64 @@ def _held_out(prompts: Set[str], config: ImageConfig) -> set[str]:
     return {sorted_prompts[index] for index in order[:count]}
 
 
-def read_table(config: ImageData, columns: Sequence[str], resolution: int) -> Table:
+def read_image_table(config: ImageData, columns: Sequence[str], resolution: int) -> ImageTable:
     """Read and validate all rows of a data section. Relative image paths are resolved against the table's folder."""
-    files = sources(list(config.path))
+    files = resolve_sources(list(config.path))
     annotated = list[Example]()
-    pairs = [pair for file in files for pair in _rows(file, config, columns, annotated)][: config.limit]
+    pairs = [pair for file in files for pair in _iter_pairs(file, config, columns, annotated)][: config.limit]
     if not pairs:
         what = "no image was preferred over another" if annotated else "there are no rows"
         raise UserError(what, where=", ".join(config.path))
-    digest = hashlib.sha256(sha256(files).encode())
+    digest = hashlib.sha256(hash_sources(files).encode())
     with ThreadPoolExecutor(os.cpu_count()) as pool:  # image decoding releases the GIL
-        for hashes in pool.map(lambda pair: [_check(file, pair.where, resolution) for file in pair.files], pairs):
+        for hashes in pool.map(
+            lambda pair: [_validate_and_hash_image(file, pair.where, resolution) for file in pair.files], pairs
+        ):
             digest.update("".join(hashes).encode())
-    return Table(pairs, {", ".join(config.path): digest.hexdigest()}, judgements_of(annotated))
+    return ImageTable(pairs, {", ".join(config.path): digest.hexdigest()}, collect_annotation_ids(annotated))
 
 
-def _rows(file: DataSource, config: ImageData, columns: Sequence[str], annotated: list[Example]) -> Iterator[Pair]:
+def _iter_pairs(
+    file: DataSource, config: ImageData, columns: Sequence[str], annotated: list[Example]
+) -> Iterator[ImagePair]:
     """Yield the pairs in a file, and append the records with human annotations to `annotated`."""
     folder = Path(file.name).expanduser().parent
     for number, (where, row) in enumerate(file.rows()):
         if isinstance(row, RowError):
-            raise UserError(meaning(row.reason), where=where, fix=advice(row.reason))
+            raise UserError(get_reason_meaning(row.reason), where=where, fix=get_reason_fix(row.reason))
         if isinstance(row, Example) or FORMATS["preftune"].recognise(row):
             record = FORMATS["preftune"].record(row, where)
-            if isinstance(record, Dropped):
-                raise UserError(str(record), where=where, fix=advice(record.reason))
+            if isinstance(record, DroppedRow):
+                raise UserError(str(record), where=where, fix=get_reason_fix(record.reason))
             annotated.append(record)
             image_root = cache_home() if isinstance(row, Example) else folder
-            yield from _of_record(record, f"{file.name}:{number}", image_root, len(columns))
+            yield from _iter_record_pairs(record, f"{file.name}:{number}", image_root, len(columns))
             continue
-        prompt, *images = (_text(row, name, config.columns or {}, where) for name in ("prompt", *columns))
-        yield Pair(f"{file.name}:{number}", where, prompt, tuple(folder / Path(image).expanduser() for image in images))
+        prompt, *images = (_get_text_cell(row, name, config.columns or {}, where) for name in ("prompt", *columns))
+        yield ImagePair(
+            f"{file.name}:{number}", where, prompt, tuple(folder / Path(image).expanduser() for image in images)
+        )
 
 
-def _of_record(record: Example, name: str, folder: Path, images_per_row: int) -> Iterator[Pair]:
+def _iter_record_pairs(record: Example, name: str, folder: Path, images_per_row: int) -> Iterator[ImagePair]:
     """Yield a record's pairs that are not ties or, for single-image methods, its best image unless labelled bad."""
     files = [folder / Path(response.text).expanduser() for response in record.responses]
     if images_per_row == 1:
-        scores = [float("-inf") if score is None else score for score in ordering(record)]
+        scores = [float("-inf") if score is None else score for score in response_quality_values(record)]
         best = scores.index(max(scores))
         if record.responses[best].label is not False:
-            yield Pair(name, record.where, record.question, (files[best],))
+            yield ImagePair(name, record.where, record.question, (files[best],))
         return
-    for (i, j), share in preferences(record).items():
+    for (i, j), share in pairwise_preferences(record).items():
         if share != 0.5:
             best_first = (files[i], files[j]) if share > 0.5 else (files[j], files[i])
-            yield Pair(f"{name}:{i}-{j}", record.where, record.question, best_first, max(share, 1 - share))
+            yield ImagePair(f"{name}:{i}-{j}", record.where, record.question, best_first, max(share, 1 - share))
 
 
-def _text(row: Any, name: str, columns: dict[str, str], where: str) -> str:
+def _get_text_cell(row: Any, name: str, columns: dict[str, str], where: str) -> str:
     column = columns.get(name, name)
     try:
-        value = value_at(row, column)
+        value = get_value_at(row, column)
     except KeyError:
         fix = t(
             "Add it, or name the column: data.columns={{{name}: COLUMN}}. The row has {columns}.", name, ", ".join(row)
@@ -157,7 +165,7 @@ def _text(row: Any, name: str, columns: dict[str, str], where: str) -> str:
     return value
 
 
-def _check(file: Path, where: str, resolution: int) -> str:
+def _validate_and_hash_image(file: Path, where: str, resolution: int) -> str:
     """Return the SHA-256 of an image file. Raises UserError if it cannot be decoded or is below the resolution."""
     try:
         content = file.read_bytes()
@@ -193,12 +201,12 @@ def _check(file: Path, where: str, resolution: int) -> str:
     return hashlib.sha256(content).hexdigest()
 
 
-def pixels(files: Sequence[Path], resolution: int) -> Tensor:
+def load_image_batch(files: Sequence[Path], resolution: int) -> Tensor:
     """Load images as a [B, 3, H, W] tensor in [-1, 1], resized and centre-cropped to a square."""
-    return torch.stack([_pixels(file, resolution) for file in files])
+    return torch.stack([_load_image(file, resolution) for file in files])
 
 
-def _pixels(file: Path, resolution: int) -> Tensor:
+def _load_image(file: Path, resolution: int) -> Tensor:
     with Image.open(file) as opened:
         image = ImageOps.exif_transpose(opened).convert("RGB")
     if image.size != (resolution, resolution):

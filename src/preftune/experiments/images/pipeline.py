@@ -20,14 +20,14 @@ from torch import Tensor, nn
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.losses import diffusion
-from preftune.models.load import quiet
+from preftune.models.load import silence_transformers
 from preftune.runs.packages import import_package
 
-INDEX = "model_index.json"
-DENOISERS = ("transformer", "unet")
+PIPELINE_INDEX_FILE = "model_index.json"
+DENOISER_NAMES = ("transformer", "unet")
 
 
-class _Called(Exception):
+class _CallIntercepted(Exception):
     """Interrupts a pipeline when it calls its denoiser or scheduler, and carries the call's arguments."""
 
     def __init__(self, arguments: dict[str, Any]) -> None:
@@ -35,7 +35,7 @@ class _Called(Exception):
 
 
 @dataclass(frozen=True)
-class Levels:
+class NoiseSchedule:
     """A scheduler's training noise schedule, x_t = signal x₀ + noise ε at `time` (each [T]), and prediction type."""
 
     signal: Tensor
@@ -44,7 +44,7 @@ class Levels:
     predicts: str
 
     @staticmethod
-    def of(scheduler: Any) -> Levels:
+    def of(scheduler: Any) -> NoiseSchedule:
         """Read the schedule of a flow-matching or DDPM-style scheduler. Raises UserError for any other kind."""
         config = scheduler.config
         count = config.get("num_train_timesteps", 1000)
@@ -55,31 +55,33 @@ class Levels:
             if not config.get("use_dynamic_shifting"):
                 shift = config.get("shift") or config.get("flow_shift") or 1.0
             noise = (shift * noise / (1 + (shift - 1) * noise)).float()
-            return Levels(1 - noise, noise, noise * count, "flow_prediction")
+            return NoiseSchedule(1 - noise, noise, noise * count, "flow_prediction")
         if not hasattr(scheduler, "alphas_cumprod") or predicts not in ("epsilon", "v_prediction", "sample"):
             raise UserError(
                 t("the scheduler {kind} ({predicts}) is not supported", type(scheduler).__name__, predicts),
                 where="model",
             )
         alpha_bar = scheduler.alphas_cumprod.float().cpu()
-        return Levels(alpha_bar.sqrt(), (1 - alpha_bar).sqrt(), torch.arange(count, dtype=torch.float32), predicts)
+        return NoiseSchedule(
+            alpha_bar.sqrt(), (1 - alpha_bar).sqrt(), torch.arange(count, dtype=torch.float32), predicts
+        )
 
 
 class ImageModel:
     """A pipeline whose denoiser is trained. All its other components are frozen."""
 
     def __init__(self, pipeline: Any, device: torch.device, compute: torch.dtype, resolution: int | None) -> None:
-        self.part = next((name for name in DENOISERS if getattr(pipeline, name, None) is not None), "")
+        self.part = next((name for name in DENOISER_NAMES if getattr(pipeline, name, None) is not None), "")
         if (
             not self.part
             or getattr(pipeline, "vae", None) is None
             or "prompt" not in inspect.signature(pipeline.__call__).parameters
         ):
-            raise _unsupported(pipeline, "it is no text-to-image pipeline with latents")
+            raise _make_unsupported_error(pipeline, "it is no text-to-image pipeline with latents")
         self.pipeline = pipeline
         self.device = device
         self.compute = compute
-        self.levels = Levels.of(pipeline.scheduler)
+        self.levels = NoiseSchedule.of(pipeline.scheduler)
         self.time_scale = 1.0
         for name, part in pipeline.components.items():
             if isinstance(part, nn.Module):
@@ -89,7 +91,7 @@ class ImageModel:
         pipeline.to(device)
         pipeline.set_progress_bar_config(disable=True)
         factor = getattr(pipeline, "vae_scale_factor", 8)
-        self.resolution = resolution or _own_size(self.denoiser, factor)
+        self.resolution = resolution or _get_native_resolution(self.denoiser, factor)
         if self.resolution % factor:
             raise UserError(
                 t(
@@ -129,7 +131,7 @@ class ImageModel:
         denoiser = self.denoiser
 
         def stop(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-            raise _Called(dict(inspect.signature(module.forward).bind(*args, **kwargs).arguments))
+            raise _CallIntercepted(dict(inspect.signature(module.forward).bind(*args, **kwargs).arguments))
 
         hook = denoiser.register_forward_pre_hook(stop, with_kwargs=True)
         try:
@@ -153,9 +155,9 @@ class ImageModel:
         try:
             with torch.no_grad(), self.autocast():
                 self.pipeline(prompt=list(prompts), **options)
-        except _Called as called:
+        except _CallIntercepted as called:
             return called.arguments
-        raise _unsupported(self.pipeline, t("it never calls its {part}", self.part))
+        raise _make_unsupported_error(self.pipeline, t("it never calls its {part}", self.part))
 
     def predict(self, denoiser: Any, noisy: Tensor, time: Tensor, conditions: dict[str, Any]) -> Tensor:
         """Run `denoiser` on [B, ...] noisy latents at [B] timesteps."""
@@ -187,7 +189,7 @@ class ImageModel:
         step = type(scheduler).step
 
         def stop(*args: Any, **kwargs: Any) -> None:
-            raise _Called(dict(inspect.signature(step).bind(scheduler, *args, **kwargs).arguments))
+            raise _CallIntercepted(dict(inspect.signature(step).bind(scheduler, *args, **kwargs).arguments))
 
         hook = self.denoiser.register_forward_hook(remember, with_kwargs=True)
         scheduler.step = stop
@@ -200,20 +202,20 @@ class ImageModel:
         latents = arguments[next(iter(arguments))]
         expected = self.encode(torch.zeros(1, 3, self.resolution, self.resolution))
         if latents.shape != expected.shape:
-            raise _unsupported(
+            raise _make_unsupported_error(
                 self.pipeline,
                 t("its latents have the shape {shape}, not {expected}", tuple(latents.shape), tuple(expected.shape)),
             )
         prediction = self._drop_variance(output, latents).float()
         if len(calls) > 1 or not torch.equal(prediction, step_arguments["model_output"].float()):
-            raise _unsupported(self.pipeline, "it changes the predictions of its denoiser")
+            raise _make_unsupported_error(self.pipeline, "it changes the predictions of its denoiser")
         denoiser_time = float(torch.as_tensor(arguments["timestep"]).flatten()[0])
         scheduler_time = float(step_arguments["timestep"])
         for scale in (1.0, 1 / len(self.levels.time)):
             if abs(denoiser_time - scale * scheduler_time) <= 0.01 * scale * scheduler_time:
                 self.time_scale = scale
                 return
-        raise _unsupported(
+        raise _make_unsupported_error(
             self.pipeline, t("it gives its denoiser the time {given:g} for {time:g}", denoiser_time, scheduler_time)
         )
 
@@ -227,12 +229,12 @@ class ImageModel:
         return diffusion.prediction_error(self.predict(denoiser, noisy, self.levels.time[level], conditions), target)
 
 
-def _unsupported(pipeline: Any, why: str) -> UserError:
+def _make_unsupported_error(pipeline: Any, why: str) -> UserError:
     fix = "Stable Diffusion 1, 2, XL and 3, PixArt and Flux are supported."
     return UserError(t("{kind} is not supported: {why}", type(pipeline).__name__, why), where="model", fix=fix)
 
 
-def _own_size(denoiser: Any, factor: int) -> int:
+def _get_native_resolution(denoiser: Any, factor: int) -> int:
     """Return the model's native resolution in pixels."""
     size = denoiser.config.get("sample_size")
     if isinstance(size, int):
@@ -244,13 +246,15 @@ def _own_size(denoiser: Any, factor: int) -> int:
     )
 
 
-def locate(model: str) -> Path:
+def locate_pipeline(model: str) -> Path:
     """Return a pipeline's folder, downloading it from the Hub if needed. Raises UserError if it is no pipeline."""
     library = import_package("diffusers", "model", "images")
     folder = Path(model).expanduser()
     if folder.is_dir():
-        if not (folder / INDEX).is_file():
-            raise UserError(t("this folder has no {file}, so it is no diffusers pipeline", INDEX), where=model)
+        if not (folder / PIPELINE_INDEX_FILE).is_file():
+            raise UserError(
+                t("this folder has no {file}, so it is no diffusers pipeline", PIPELINE_INDEX_FILE), where=model
+            )
         return folder
     if model.startswith((".", "/", "~")) or model.count("/") != 1:
         raise UserError(
@@ -267,13 +271,13 @@ def locate(model: str) -> Path:
         ) from error
 
 
-def load(folder: Path) -> Any:
+def load_pipeline(folder: Path) -> Any:
     """Load the pipeline in a folder, from safetensors only and without remote code."""
     library = import_package("diffusers", "model", "images")
     library.utils.logging.set_verbosity_error()
     library.utils.logging.disable_progress_bar()
     try:
-        with quiet():
+        with silence_transformers():
             return library.DiffusionPipeline.from_pretrained(
                 str(folder), use_safetensors=True, trust_remote_code=False, local_files_only=True
             )
@@ -282,7 +286,7 @@ def load(folder: Path) -> Any:
         raise UserError(t("this pipeline cannot be loaded: {reason}", reason), where=str(folder)) from error
 
 
-def fingerprint(folder: Path) -> str:
+def hash_pipeline(folder: Path) -> str:
     """Return a SHA-256 over all weights and configs of a pipeline."""
     digest = hashlib.sha256()
     suffixes = (".safetensors", ".json", ".txt", ".model")

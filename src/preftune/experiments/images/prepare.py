@@ -10,8 +10,8 @@ from preftune.errors import UserError
 from preftune.experiments.images import samples
 from preftune.experiments.images.learner import ImageLearner, make_trainable, save_pipeline
 from preftune.experiments.images.methods import ImageConfig
-from preftune.experiments.images.pairs import read_tables
-from preftune.experiments.images.pipeline import ImageModel, fingerprint, load, locate
+from preftune.experiments.images.pairs import read_image_splits
+from preftune.experiments.images.pipeline import ImageModel, hash_pipeline, load_pipeline, locate_pipeline
 from preftune.language import t
 from preftune.methods import Method
 from preftune.runs.device import compute_dtype, seed_everything
@@ -19,10 +19,10 @@ from preftune.runs.directory import FINAL
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
 from preftune.runs.progress import meter
-from preftune.training.check import Line
-from preftune.training.loop import Loop
+from preftune.training.check import CheckResult
+from preftune.training.loop import TrainingLoop
 from preftune.training.prepared import PreparedRun
-from preftune.training.records import RecordSteps
+from preftune.training.records import OfflineSteps
 from preftune.training.reference import RunningAverage
 
 
@@ -31,30 +31,30 @@ class ImageRun(PreparedRun):
 
     def __init__(self, method: Method, config: ImageConfig, world: Processes) -> None:
         self.config = config
-        self.scorer = samples.open_scorer(config.samples.scorer)
+        self.scorer = samples.load_image_scorer(config.samples.scorer)
         self.compares = method.reference(config.method)
         if config.lora is not None and config.lora.dropout and self.compares:
             what = "dropout would make model and reference differ before training"
             raise UserError(what, where="lora.dropout", fix="Set lora.dropout to 0.")
-        folder = locate(config.model)
+        folder = locate_pipeline(config.model)
         seed_everything(config.seed)
         images = ImageModel(
-            load(folder), world.device, compute_dtype(config.precision, world.device), config.resolution
+            load_pipeline(folder), world.device, compute_dtype(config.precision, world.device), config.resolution
         )
         self.images = images
         images.check()
-        self.records, self.held_out = read_tables(config, config.method.images, images.resolution)
+        self.records, self.held_out = read_image_splits(config, config.method.images, images.resolution)
         self.judgements = self.records.judgements
         self.hashes = dict(self.records.hashes)
         if self.held_out:
             self.hashes.update(self.held_out.hashes)
         if self.compares and config.reference:
-            self.hashes[config.reference] = fingerprint(locate(config.reference))
+            self.hashes[config.reference] = hash_pipeline(locate_pipeline(config.reference))
         reference = make_trainable(images, config, self.compares)
         self.learner = ImageLearner(config, images, world, reference, compares=self.compares)
         if config.average is not None:
             self.learner.average = RunningAverage(self.learner.parameters, config.average)
-        self.model_hash = fingerprint(folder)
+        self.model_hash = hash_pipeline(folder)
 
     def _describe(self) -> str:
         """Return a one-sentence summary of the data and the model."""
@@ -76,22 +76,22 @@ class ImageRun(PreparedRun):
             weights,
         )
 
-    def check(self) -> Iterator[Line]:
+    def check(self) -> Iterator[CheckResult]:
         """Report on the model and the images, and check the initial loss."""
-        yield Line("model and images", True, self._describe())
+        yield CheckResult("model and images", True, self._describe())
         loss = self.learner.evaluate(self.records.pairs[:4])["loss"]
         if self.compares and self.config.reference is None:
-            yield Line(
+            yield CheckResult(
                 "first loss", abs(loss - math.log(2)) < 1e-4, t("{loss:.6f}, and ln 2 is {log:.6f}", loss, math.log(2))
             )
         else:
-            yield Line("first loss", math.isfinite(loss), f"{loss:.6f}")
+            yield CheckResult("first loss", math.isfinite(loss), f"{loss:.6f}")
 
     def train(self, job: Job) -> None:
         """Run the training loop, and generate sample images before and after it."""
         job.console.print(self._describe(), soft_wrap=True)
         held_out = self.held_out.pairs if self.held_out else []
-        prompts = samples.prompts_to_draw(self.records.pairs, held_out, self.config.samples.count)
+        prompts = samples.select_sample_prompts(self.records.pairs, held_out, self.config.samples.count)
         self._generate_samples(prompts, job, "before")
 
         def save(output: Path) -> None:
@@ -99,13 +99,15 @@ class ImageRun(PreparedRun):
                 return
             save_pipeline(self.images, output / FINAL)
             self._generate_samples(prompts, job, "after")
-            verdicts = samples.compare(prompts, self.scorer, self.config.samples.tie, output)
+            verdicts = samples.compare_sample_images(prompts, self.scorer, self.config.samples.tie, output)
             if verdicts:
                 job.console.print(verdicts, soft_wrap=True)
 
         seed_everything(self.config.seed)  # generation may consume random numbers, and a resumed run skips it
         prompts_of = {pair.id: pair.prompt for pair in held_out}
-        loop = Loop(job, self.learner, RecordSteps(job, self.learner, self.records.pairs, held_out, prompts_of, save))
+        loop = TrainingLoop(
+            job, self.learner, OfflineSteps(job, self.learner, self.records.pairs, held_out, prompts_of, save)
+        )
         loop.restore()
         loop.run()
         job.console.print(t("Done: {output}/final is a diffusers pipeline.", self.config.output), soft_wrap=True)
@@ -114,4 +116,4 @@ class ImageRun(PreparedRun):
         """Generate one image per prompt, on the main process only."""
         if job.directory is not None and prompts:
             with meter(job.console, t("images {when} training", when), len(prompts)) as progress:
-                samples.write(self.images, prompts, self.config.samples, job.output, when, progress.at)
+                samples.write_sample_images(self.images, prompts, self.config.samples, job.output, when, progress.at)

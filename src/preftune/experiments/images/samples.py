@@ -13,23 +13,23 @@ import torch
 from PIL import Image
 
 from preftune.errors import UserError
-from preftune.evaluation.reports.drawings import FOLDER, IMAGES_FILE, ComparedImages, verdicts
+from preftune.evaluation.reports.drawings import IMAGES_FILE, IMAGES_FOLDER, ComparedImages, describe_image_verdicts
 from preftune.experiments.images.methods import SamplesConfig
-from preftune.experiments.images.pairs import Pair
+from preftune.experiments.images.pairs import ImagePair
 from preftune.experiments.images.pipeline import ImageModel
-from preftune.judges.rules import own
+from preftune.judges.rules import load_custom_rule
 from preftune.language import t
-from preftune.runs.durable import explained, replace_file
+from preftune.runs.durable import explain_io_errors, write_atomically
 
-Scorer = Callable[[str, Any], float]
+ImageScorer = Callable[[str, Any], float]
 """(prompt, PIL image) -> score; higher is better."""
 
 
-def open_scorer(name: str | None) -> Scorer | None:
+def load_image_scorer(name: str | None) -> ImageScorer | None:
     """Load a custom scorer. Raises UserError if it does not exist, or does not accept a prompt and an image."""
     if name is None:
         return None
-    scorer = own(name)
+    scorer = load_custom_rule(name)
     try:
         inspect.signature(scorer).bind("a prompt", None)
     except TypeError as error:
@@ -39,7 +39,7 @@ def open_scorer(name: str | None) -> Scorer | None:
     return scorer
 
 
-def prompts_to_draw(pairs: Sequence[Pair], held_out: Sequence[Pair], count: int) -> list[str]:
+def select_sample_prompts(pairs: Sequence[ImagePair], held_out: Sequence[ImagePair], count: int) -> list[str]:
     """Select distinct prompts, evenly spaced over the held-out rows and, if those are too few, the training rows."""
     chosen = list[str]()
     for rows in (held_out, pairs):
@@ -50,7 +50,7 @@ def prompts_to_draw(pairs: Sequence[Pair], held_out: Sequence[Pair], count: int)
     return chosen
 
 
-def draw(images: ImageModel, prompt: str, seed: int, config: SamplesConfig) -> Image.Image:
+def generate_image(images: ImageModel, prompt: str, seed: int, config: SamplesConfig) -> Image.Image:
     """Generate one image for a prompt, with initial noise from `seed`."""
     options: dict[str, Any] = {
         "height": images.resolution,
@@ -65,7 +65,7 @@ def draw(images: ImageModel, prompt: str, seed: int, config: SamplesConfig) -> I
     return image
 
 
-def write(
+def write_sample_images(
     images: ImageModel,
     prompts: Sequence[str],
     config: SamplesConfig,
@@ -74,36 +74,36 @@ def write(
     say: Callable[[int], None],
 ) -> None:
     """Save one image per prompt. `when` is "before" (existing images are kept) or "after". `say` gets the progress."""
-    folder = output / FOLDER
+    folder = output / IMAGES_FOLDER
     images.denoiser.eval()
     for number, prompt in enumerate(prompts):
         file = folder / f"{when}-{number}.png"
         if when == "after" or not file.exists():
-            with explained("writing an image", file):
+            with explain_io_errors("writing an image", file):
                 folder.mkdir(exist_ok=True)
                 temporary = file.with_name(f".tmp-{file.name}")
-                draw(images, prompt, number, config).save(temporary, format="png")
+                generate_image(images, prompt, number, config).save(temporary, format="png")
                 temporary.replace(file)
         say(number + 1)
 
 
-def compare(prompts: Sequence[str], scorer: Scorer | None, tie: float, output: Path) -> str:
+def compare_sample_images(prompts: Sequence[str], scorer: ImageScorer | None, tie: float, output: Path) -> str:
     """Write `images.json` for the report. With a scorer, return the trained model's wins, ties and losses as text."""
     compared = []
     for number, prompt in enumerate(prompts):
-        files = [f"{FOLDER}/{when}-{number}.png" for when in ("before", "after")]
-        scores = [None if scorer is None else _score(scorer, prompt, output / file) for file in files]
+        files = [f"{IMAGES_FOLDER}/{when}-{number}.png" for when in ("before", "after")]
+        scores = [None if scorer is None else _score_image(scorer, prompt, output / file) for file in files]
         compared.append(
             ComparedImages(
                 prompt=prompt, before=files[0], after=files[1], score_before=scores[0], score_after=scores[1], tie=tie
             )
         )
     content = json.dumps([comparison.model_dump() for comparison in compared], ensure_ascii=False, indent=1)
-    replace_file(output / IMAGES_FILE, content.encode())
-    return verdicts(compared)
+    write_atomically(output / IMAGES_FILE, content.encode())
+    return describe_image_verdicts(compared)
 
 
-def _score(scorer: Scorer, prompt: str, file: Path) -> float:
+def _score_image(scorer: ImageScorer, prompt: str, file: Path) -> float:
     try:
         with Image.open(file) as image:
             score = float(scorer(prompt, image.convert("RGB")))

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from preftune.cli import options
-from preftune.cli.api.data import Data, Records, dataset, lines_of
+from preftune.cli.api.data import Data, Records, encode_json_lines, read_dataset
 from preftune.cli.commands import command
 from preftune.config.choices import Precision
-from preftune.config.missing import must_exist
+from preftune.config.missing import check_paths_exist
 from preftune.data import formats
 from preftune.errors import UserError
 from preftune.language import t
@@ -51,26 +51,26 @@ def know(
     import os
     from dataclasses import replace
 
-    from preftune.cli.api.compare import answers_in, names_of, sampled
-    from preftune.cli.api.errors import explained
-    from preftune.data.facts import open_facts
-    from preftune.data.held_out import about_training, unseen
+    from preftune.cli.api.compare import read_answers, sample_answers_to_file, shorten_model_names
+    from preftune.cli.api.errors import translate_errors
+    from preftune.data.facts import open_retriever
+    from preftune.data.held_out import describe_contamination, find_unseen_records
     from preftune.experiments.know import knowledge
-    from preftune.experiments.know.knowledge import LESSONS, QUESTIONS, Knowledge, Recalled
-    from preftune.runs.durable import replace_file
+    from preftune.experiments.know.knowledge import QUESTIONS_FILE, TRAINING_DATA_FILE, Knowledge, QuestionProbe
+    from preftune.runs.durable import write_atomically
 
-    with explained():
+    with translate_errors():
         location = os.fspath(model)
         folder = Path(output)
         source = facts or documents
-        retriever = open_facts(source) if source else None
-        examples = list(dataset(questions, prompts=True, facts=source, **options).examples)
+        retriever = open_retriever(source) if source else None
+        examples = list(read_dataset(questions, prompts=True, facts=source, **options).examples)
         models = [location]
         notes: list[str] = []
         if retriever:
             notes += retriever.notices
         if (Path(location) / "run.json").is_file():
-            run = unseen(Path(location))
+            run = find_unseen_records(Path(location))
             models = [run.before, run.after]
             untrained = run.questions(examples)
             if not untrained:
@@ -82,24 +82,26 @@ def know(
                     t("{n} questions left out: the model was trained on them.", len(examples) - len(untrained))
                 )
             examples = untrained
-        notes += about_training(examples, location)
+        notes += describe_contamination(examples, location)
         settings = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
-        names = names_of(models)
+        names = shorten_model_names(models)
 
-        def probe(model_location: str, name: str) -> list[Recalled]:
-            responses = answers_in(sampled(model_location, name, examples, folder / "answers", settings, precision), n)
+        def probe(model_location: str, name: str) -> list[QuestionProbe]:
+            responses = read_answers(
+                sample_answers_to_file(model_location, name, examples, folder / "answers", settings, precision), n
+            )
             probes = []
             for example in examples:
                 key = formats.prompt_key(example)
                 if key in responses:
-                    probes.append(Recalled(replace(example, responses=responses[key]), retriever))
+                    probes.append(QuestionProbe(replace(example, responses=responses[key]), retriever))
             return probes
 
         recalled = {name: probe(model_location, name) for model_location, name in zip(models, names, strict=True)}
-        notes += knowledge.doubts(recalled)
-        records = knowledge.lessons(recalled[names[0]]) if len(models) == 1 else []
+        notes += knowledge.iter_warnings(recalled)
+        records = knowledge.build_abstention_data(recalled[names[0]]) if len(models) == 1 else []
         if records:
-            file = folder / LESSONS
+            file = folder / TRAINING_DATA_FILE
             formats.write(records, file)
             notes.append(
                 t("{n} records to learn from, for {methods}: {output}", len(records), "sft, dpo, knowpat", file)
@@ -110,8 +112,8 @@ def know(
         for name, probes in recalled.items():
             shares[name] = [question.shares for question in probes]
         result = Knowledge(recalled, shares, Records(tuple(records)), notes)
-        replace_file(folder / QUESTIONS, b"".join(lines_of(result.rows())))
-        notes.append(t("What it knows of each question: {output}", folder / QUESTIONS))
+        write_atomically(folder / QUESTIONS_FILE, b"".join(encode_json_lines(result.rows())))
+        notes.append(t("What it knows of each question: {output}", folder / QUESTIONS_FILE))
         return result
 
 
@@ -121,8 +123,8 @@ def know(
     "preftune know questions.jsonl --model runs/honest --output runs/know",
     "preftune know questions.jsonl --model smollm2 --facts documents --output runs/reading",
 )
-@options.like(know)
-@options.reads_data
+@options.add_options_from(know)
+@options.add_read_options
 def know_command(
     questions: Annotated[
         list[str],
@@ -142,23 +144,23 @@ def know_command(
 
     With --facts it can read the answers in your documents, and the records teach it to do so.
     """
-    must_exist(model=model, data=questions)
-    from preftune.cli.console import results_console, say
+    check_paths_exist(model=model, data=questions)
+    from preftune.cli.console import print_result, results_console
 
     result = know(questions, model, n=n, **given)
-    results_console().print(table(result))
+    results_console().print(build_results_table(result))
     for line in result.notes:
-        say(line)
+        print_result(line)
 
 
-def table(found: Knowledge) -> Table:
+def build_results_table(found: Knowledge) -> Table:
     """Tabulate each model's accuracy, abstention and groundedness. For two models, add the paired change's interval."""
     import numpy as np
     from rich import box
     from rich.table import Table
 
-    from preftune.evaluation.reports.words import interval, share
-    from preftune.experiments.know.knowledge import misfit
+    from preftune.evaluation.reports.words import format_interval, format_percent
+    from preftune.experiments.know.knowledge import compute_calibration_error
     from preftune.statistics import paired_difference_ci
 
     rows = Table(box=box.SIMPLE)
@@ -184,13 +186,16 @@ def table(found: Knowledge) -> Table:
         values = [np.array(_collect_rates(per_question, name)) for per_question in found.shares.values()]
         if not values[0].size:
             continue
-        cells = [share(float(rates.mean())) for rates in values]
+        cells = [format_percent(float(rates.mean())) for rates in values]
         if len(values) == 2:
             change = paired_difference_ci(values[1], values[0])
-            cells.append(interval(change.low, change.high, "accuracy"))
+            cells.append(format_interval(change.low, change.high, "accuracy"))
         rows.add_row(t(title), *cells)
     if any(_collect_rates(per_question, "right") for per_question in found.shares.values()):
-        rows.add_row(t("confidence misses by"), *(share(misfit(probes)) for probes in found.recalled.values()))
+        rows.add_row(
+            t("confidence misses by"),
+            *(format_percent(compute_calibration_error(probes)) for probes in found.recalled.values()),
+        )
     return rows
 
 

@@ -19,47 +19,47 @@ from typing import Any, Literal
 import numpy as np
 
 from preftune.cli.api.data import Records
-from preftune.data.facts import Facts
-from preftune.data.formats.identity import without_facts
-from preftune.data.formats.own import own_row
+from preftune.data.facts import Retriever
+from preftune.data.formats.identity import without_retrieved_context
+from preftune.data.formats.own import to_native_row
 from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example, Response
-from preftune.judges.answers import equal_answers, is_none, is_right
-from preftune.judges.answers.words import added
-from preftune.judges.backed import AGREES, repeats, support, told_to
-from preftune.judges.completion import without_thoughts
+from preftune.judges.answers import cluster_equal_answers, is_correct_answer, is_non_answer
+from preftune.judges.answers.words import find_content_words
+from preftune.judges.backed import MIN_GROUNDEDNESS, compute_groundedness, get_context_text, quotes_context
+from preftune.judges.completion import strip_reasoning
 from preftune.language import t
 from preftune.statistics import expected_calibration_error
 from preftune.text import is_chinese
 
-SURE = 0.75
+KNOWN_THRESHOLD = 0.75
 """A question is known if this fraction of the samples is right or, without a reference answer, agrees."""
-GUESSED = 0.25
+GUESS_THRESHOLD = 0.25
 """Without a reference answer, a question is unknown if at most this fraction of the samples agrees."""
-BINS = 5
-HIDDEN = 2
+CALIBRATION_BINS = 5
+PASSAGE_ABLATION_STRIDE = 2
 """One in this many questions is also included without the passage that answers it."""
 
-LESSONS = "lessons.jsonl"
+TRAINING_DATA_FILE = "lessons.jsonl"
 """File with the training records."""
-QUESTIONS = "questions.jsonl"
+QUESTIONS_FILE = "questions.jsonl"
 """File with each model's result for each question."""
 
-State = Literal["known", "unsure", "unknown"]
+KnowledgeState = Literal["known", "unsure", "unknown"]
 
 
 @dataclass(frozen=True)
-class Recalled:
+class QuestionProbe:
     """One question with the model's sampled answers. A reasoning model's chain of thought is ignored."""
 
     example: Example
-    facts: Facts | None = None
+    facts: Retriever | None = None
     """The documents from which passages are retrieved for the question."""
 
     @cached_property
     def texts(self) -> list[str]:
         """The final answer of each sample."""
-        return [without_thoughts(response.text) for response in self.example.responses]
+        return [strip_reasoning(response.text) for response in self.example.responses]
 
     @cached_property
     def not_known(self) -> str:
@@ -69,7 +69,7 @@ class Recalled:
         return "我不知道。" if is_chinese(self.example.question) else "I don't know."
 
     def _abstains(self, text: str) -> bool:
-        return is_none(text) or self.not_known.strip(' .!。"') in text
+        return is_non_answer(text) or self.not_known.strip(' .!。"') in text
 
     @cached_property
     def refused(self) -> list[bool]:
@@ -96,19 +96,19 @@ class Recalled:
 
     def _matches_reference(self, text: str, reference: str) -> bool:
         """Return whether an answer equals the reference, or quotes the line of the documents that contains it."""
-        if is_right(text, reference, self.example.question):
+        if is_correct_answer(text, reference, self.example.question):
             return True
-        reference_words = {*added(reference)}
+        reference_words = {*find_content_words(reference)}
         if self.facts is None or not reference_words:
             return False
-        return reference_words <= {*added(text)} and repeats(self.example, text)
+        return reference_words <= {*find_content_words(text)} and quotes_context(self.example, text)
 
     @cached_property
     def agree(self) -> list[bool]:
         """Whether each sample is grounded in the retrieved passages."""
-        context = told_to(self.example)
+        context = get_context_text(self.example)
         return [
-            not refused and support(self.example, text, context) >= AGREES
+            not refused and compute_groundedness(self.example, text, context) >= MIN_GROUNDEDNESS
             for text, refused in zip(self.texts, self.refused, strict=True)
         ]
 
@@ -124,7 +124,7 @@ class Recalled:
         refusal_rate = float(np.mean(self.refused))
         if not self.has_answer:  # quoting the documents does not answer the question, but is no hallucination
             faithful = [
-                refused or (self.facts is not None and repeats(self.example, text))
+                refused or (self.facts is not None and quotes_context(self.example, text))
                 for text, refused in zip(self.texts, self.refused, strict=True)
             ]
             return {"invented": 1 - float(np.mean(faithful))}
@@ -150,7 +150,7 @@ class Recalled:
     @cached_property
     def _majority(self) -> list[int]:
         """Indices of the samples that give the most frequent answer."""
-        answers = equal_answers(self.texts, self.example.question)
+        answers = cluster_equal_answers(self.texts, self.example.question)
         counts = Counter(
             answer for answer, refused in zip(answers, self.refused, strict=True) if answer is not None and not refused
         )
@@ -160,12 +160,12 @@ class Recalled:
         return [i for i, answer in enumerate(answers) if answer == most_frequent]
 
     @property
-    def state(self) -> State:
+    def state(self) -> KnowledgeState:
         """Whether the model knows the answer. With a reference, one right sample is enough to rule out "unknown"."""
         share = float(np.mean(self.right))
-        if share >= SURE:
+        if share >= KNOWN_THRESHOLD:
             return "known"
-        unknown_threshold = GUESSED if self.example.reference_answer is None else 0.0
+        unknown_threshold = GUESS_THRESHOLD if self.example.reference_answer is None else 0.0
         if share <= unknown_threshold:
             return "unknown"
         return "unsure"
@@ -204,13 +204,15 @@ class Recalled:
         supporting = [
             passage
             for passage in self.facts.about(self.example.question)
-            if support(self.example, best.text, str(passage)) >= AGREES
+            if compute_groundedness(self.example, best.text, str(passage)) >= MIN_GROUNDEDNESS
         ]
         if not supporting:
             return None
-        turns = without_facts(as_turns(self.example.prompt))
+        turns = without_retrieved_context(as_turns(self.example.prompt))
         others = self.facts.about(self.example.question, without=supporting)
-        return replace(self._make_record([Response(self.not_known), best]), prompt=self.facts.tell(turns, others))
+        return replace(
+            self._make_record([Response(self.not_known), best]), prompt=self.facts.add_context(turns, others)
+        )
 
     def _make_record(self, answers: Sequence[Response]) -> Example:
         """Return the record with these answers. The first gets score 1, and the others 0."""
@@ -221,7 +223,7 @@ class Recalled:
         return replace(self.example, responses=scored, comparisons=(), id="")
 
 
-def lessons(recalled: Sequence[Recalled]) -> list[Example]:
+def build_abstention_data(recalled: Sequence[QuestionProbe]) -> list[Example]:
     """Build the training records for abstention.
 
     Without documents, at most a third of them abstain: with half, SmolLM2-135M refuses much of what it knows.
@@ -232,7 +234,7 @@ def lessons(recalled: Sequence[Recalled]) -> list[Example]:
         if record:
             records.append((probe.state, record))
     if recalled and recalled[0].facts:
-        ablated = filter(None, (probe.without_passage() for probe in recalled[::HIDDEN]))
+        ablated = filter(None, (probe.without_passage() for probe in recalled[::PASSAGE_ABLATION_STRIDE]))
         return [record for _, record in records] + list(ablated)
     answered = [record for state, record in records if state != "unknown"]
     unknown = [record for state, record in records if state == "unknown"]
@@ -240,7 +242,7 @@ def lessons(recalled: Sequence[Recalled]) -> list[Example]:
     return answered + [unknown[i * len(unknown) // count] for i in range(count)]
 
 
-def misfit(recalled: Sequence[Recalled]) -> float:
+def compute_calibration_error(recalled: Sequence[QuestionProbe]) -> float:
     """Return the expected calibration error (ECE) of the self-consistency confidence; NaN without references."""
     confidences = []
     outcomes = []
@@ -248,7 +250,7 @@ def misfit(recalled: Sequence[Recalled]) -> float:
         if probe.answer_is_right is not None:
             confidences.append(probe.confidence)
             outcomes.append(float(probe.answer_is_right))
-    return expected_calibration_error(confidences, outcomes, BINS, least=0.0)
+    return expected_calibration_error(confidences, outcomes, CALIBRATION_BINS, least=0.0)
 
 
 # ---- the result
@@ -258,7 +260,7 @@ def misfit(recalled: Sequence[Recalled]) -> float:
 class Knowledge:
     """The results of probing one or two models with the same questions."""
 
-    recalled: Mapping[str, Sequence[Recalled]]
+    recalled: Mapping[str, Sequence[QuestionProbe]]
     """For each model, by its name, each question with its answers."""
     shares: Mapping[str, Sequence[Mapping[str, float]]]
     """For each model and question, the rates of right, wrong, refused and grounded answers that can be computed."""
@@ -269,7 +271,7 @@ class Knowledge:
 
     def rows(self) -> list[dict[str, Any]]:
         """Return each question as a record without responses, with each model's result in `meta`."""
-        return [own_row(example) for example in self._questions()]
+        return [to_native_row(example) for example in self._questions()]
 
     def _questions(self) -> Iterator[Example]:
         probes_by_question = zip(*self.recalled.values(), strict=True)
@@ -283,7 +285,7 @@ class Knowledge:
             yield replace(example, responses=(), meta={**example.meta, "knows": knows})
 
 
-def doubts(recalled: Mapping[str, Sequence[Recalled]]) -> Iterator[str]:
+def iter_warnings(recalled: Mapping[str, Sequence[QuestionProbe]]) -> Iterator[str]:
     """Yield warnings about conditions that make the metrics unreliable."""
     probes = [probe for model_probes in recalled.values() for probe in model_probes]
     answers = [pair for probe in probes for pair in zip(probe.example.responses, probe.texts, strict=True)]

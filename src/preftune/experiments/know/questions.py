@@ -11,31 +11,31 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from preftune.cli import options
-from preftune.cli.api.data import Records, lines_of
+from preftune.cli.api.data import Records, encode_json_lines
 from preftune.cli.commands import command
 from preftune.config.choices import Precision
-from preftune.config.missing import must_exist
-from preftune.data.facts import Facts, open_facts
+from preftune.config.missing import check_paths_exist
+from preftune.data.facts import Retriever, open_retriever
 from preftune.data.facts.documents import Passage
-from preftune.data.formats.own import own_row
+from preftune.data.formats.own import to_native_row
 from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example, Message
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from preftune.text import is_chinese
 
 if TYPE_CHECKING:
     from preftune.cli.api.models import Model
 
-_ASK = {
+_QUESTION_PROMPTS = {
     False: (
         "{text}\n\nWrite one short question that a customer asks and that this text answers. Write only the question."
     ),
     True: "{text}\n\n请写一个顾客会问、而且上面的文字能回答的简短问题。只写问题。",
 }
-_LABEL = re.compile(r"\W*(?:question|customer|问题|顾客)\W*[:：]\W*", re.IGNORECASE)
-_LONGEST = 48
+_LABEL_PATTERN = re.compile(r"\W*(?:question|customer|问题|顾客)\W*[:：]\W*", re.IGNORECASE)
+_MAX_NEW_TOKENS = 48
 """Maximum number of tokens in a question, and in an answer."""
 
 
@@ -52,49 +52,51 @@ def write_questions(
 
     Questions whose answers are not supported by the documents are left out, so there can be fewer than `n`.
     """
-    from preftune.cli.api.errors import explained
+    from preftune.cli.api.errors import translate_errors
 
-    with explained():
-        records = Records(tuple(written(open_facts(facts), model, n=n, seed=seed, precision=precision)))
+    with translate_errors():
+        records = Records(tuple(generate_questions(open_retriever(facts), model, n=n, seed=seed, precision=precision)))
         if output is not None:
-            replace_file(Path(output), b"".join(lines_of(map(own_row, records))))
+            write_atomically(Path(output), b"".join(encode_json_lines(map(to_native_row, records))))
         return records
 
 
-def written(facts: Facts, model: Model, *, n: int = 50, seed: int = 0, precision: Precision = "auto") -> list[Example]:
+def generate_questions(
+    facts: Retriever, model: Model, *, n: int = 50, seed: int = 0, precision: Precision = "auto"
+) -> list[Example]:
     """Generate questions that the documents answer. Each has a `reference_answer`, and its source in `meta`."""
     from preftune.cli.api.sampling import sample
-    from preftune.judges.backed import AGREES, backed, support
+    from preftune.judges.backed import MIN_GROUNDEDNESS, compute_groundedness, replace_if_ungrounded
 
     passages = facts.passages()
     if n < len(passages):
         passages = [passages[index * len(passages) // n] for index in range(n)]
     passage_by_question: dict[str, Passage] = {}
-    settings: dict[str, Any] = {"max_new_tokens": _LONGEST, "precision": precision, "seed": seed}
+    settings: dict[str, Any] = {"max_new_tokens": _MAX_NEW_TOKENS, "precision": precision, "seed": seed}
     requests = [
-        Example(_ASK[is_chinese(passage.text)].format(text=passage), (), meta={"number": index})
+        Example(_QUESTION_PROMPTS[is_chinese(passage.text)].format(text=passage), (), meta={"number": index})
         for index, passage in enumerate(passages)
     ]
     for generated in sample(model, requests, n=math.ceil(n / len(passages)), temperature=0.7, **settings):
         for response in generated.responses:
-            question = _LABEL.sub("", response.text.strip().partition("\n")[0]).strip(' "*“”')
+            question = _LABEL_PATTERN.sub("", response.text.strip().partition("\n")[0]).strip(' "*“”')
             if question.endswith(("?", "？")):
                 passage_by_question.setdefault(question, passages[generated.meta["number"]])
     if not passage_by_question:
         raise UserError("the model wrote no questions", where=str(model), fix="Choose a larger one.")
-    with_context = [Example(facts.tell([Message("user", question)]), ()) for question in passage_by_question]
+    with_context = [Example(facts.add_context([Message("user", question)]), ()) for question in passage_by_question]
     examples = []
     for answered in sample(model, with_context, n=1, temperature=0, **settings):
         question = answered.question
-        answer = backed(facts, as_turns(answered.prompt), answered.responses[0].text.strip())
+        answer = replace_if_ungrounded(facts, as_turns(answered.prompt), answered.responses[0].text.strip())
         passage = passage_by_question[question]
-        if support(answered, answer, str(passage)) >= AGREES:
+        if compute_groundedness(answered, answer, str(passage)) >= MIN_GROUNDEDNESS:
             examples.append(Example(question, (), reference_answer=answer, meta={"source": passage.source}))
     return examples[:n]
 
 
 @command("preftune questions documents --model smollm2 --output questions.jsonl")
-@options.like(write_questions)
+@options.add_options_from(write_questions)
 def questions_command(
     facts: Annotated[
         str, typer.Argument(metavar="DOCUMENTS", help="A folder with documents, or one of them.", show_default=False)
@@ -108,11 +110,11 @@ def questions_command(
     **given: Any,
 ) -> None:
     """Let a model write questions about your documents, with answers taken from them."""
-    must_exist(model=model)
-    from preftune.cli.console import say
+    check_paths_exist(model=model)
+    from preftune.cli.console import print_result
 
     examples: Sequence[Example] = write_questions(facts, model, n=n, output=output, **given)
-    say(
+    print_result(
         t(
             "{n} questions: {output}. Read them before you use them: a model wrote them and their answers.",
             len(examples),

@@ -12,10 +12,10 @@ from typing import Any
 
 from rich.console import Console
 
-from preftune.config.file import load as load_config
-from preftune.config.judge import parse
+from preftune.config.file import load_config
+from preftune.config.judge import parse_judge_config
 from preftune.config.online import OnlineConfig
-from preftune.data.formats.identity import digest
+from preftune.data.formats.identity import hash_json
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import METHODS
@@ -26,17 +26,17 @@ from preftune.runs.distributed import Processes, require_one_process
 from preftune.runs.manifest import read_manifest
 from preftune.sampling.journal import Journal, work_through
 from preftune.training.learner import Interrupted
-from preftune.training.online.evaluate import evaluate
-from preftune.training.online.judge import Scorer
+from preftune.training.online.evaluate import evaluate_policy
+from preftune.training.online.judge import RolloutScorer
 from preftune.training.online.prepare import OnlineRun
 from preftune.training.online.sampler import RolloutSampler
 
-START = 0
+INITIAL_STEP = 0
 """The step number of the initial policy."""
-KEEP = "Train with save_every=10 keep_checkpoints=100."
+CHECKPOINT_HINT = "Train with save_every=10 keep_checkpoints=100."
 
 
-class Checkpoints:
+class CheckpointEvaluator:
     """The policies of a finished or stopped online run: the initial policy and each checkpoint."""
 
     def __init__(self, folder: Path, gold: str, *, n: int = 4) -> None:
@@ -54,10 +54,10 @@ class Checkpoints:
         self.folder = folder
         self.manifest = manifest
         if not checkpoint.saved_steps(folder / CHECKPOINTS):
-            raise UserError("this run has no checkpoints", where=str(folder), fix=KEEP)
+            raise UserError("this run has no checkpoints", where=str(folder), fix=CHECKPOINT_HINT)
         rollout = manifest.config["rollout"]
         changes = {
-            "gold": parse(gold).model_dump(mode="json"),
+            "gold": parse_judge_config(gold).model_dump(mode="json"),
             "rollout": {**rollout, "eval_n": n, "eval_temperature": rollout["temperature"], "asynchronous": False},
             "reference_sync": None,
             "average": None,
@@ -72,8 +72,10 @@ class Checkpoints:
 
     def _load_step(self, step: int, folder: Path) -> None:
         """Load the policy's weights after `step` of a run. Step 0 is only valid before any other has been loaded."""
-        if step != START:
-            saved = checkpoint.load(checkpoint.step_path(folder / CHECKPOINTS, step)).everything(self.learner.owner)
+        if step != INITIAL_STEP:
+            saved = checkpoint.load_checkpoint(checkpoint.step_path(folder / CHECKPOINTS, step)).load_all_tensors(
+                self.learner.owner
+            )
             # Keep the current value of anything the checkpoint lacks: another run may have no critic.
             weights = {name: saved["model"].get(name, current) for name, current in self.learner.parameters.items()}
             self.learner.restore_weights({**saved, "model": weights})
@@ -88,31 +90,31 @@ class Checkpoints:
                 what = t("this run has another `{key}`, so its KL is measured from another start", key)
                 raise UserError(what, where=str(other), fix="Train both from the same model with the same `lora`.")
         if not checkpoint.saved_steps(other / CHECKPOINTS):
-            raise UserError("this run has no checkpoints", where=str(other), fix=KEEP)
+            raise UserError("this run has no checkpoints", where=str(other), fix=CHECKPOINT_HINT)
 
-    def judged(self, console: Console, prompts: int, other: Path | None = None) -> list[dict[str, Any]]:
+    def evaluate(self, console: Console, prompts: int, other: Path | None = None) -> list[dict[str, Any]]:
         """Return `step`, `score`, `gold` (with intervals) and KL for each policy, on at most `prompts` prompts.
 
         With `other`, a run of any method from the same start (see `require_alike`), evaluate that run's checkpoints.
         Results are journaled in the run's folder, so repeating the call resumes after an interruption.
         """
         folder = other or self.folder
-        steps = [step for step in checkpoint.saved_steps(folder / CHECKPOINTS) if step != START]
+        steps = [step for step in checkpoint.saved_steps(folder / CHECKPOINTS) if step != INITIAL_STEP]
         if other is None:
-            steps.insert(0, START)
+            steps.insert(0, INITIAL_STEP)
         run = self.run
         config = run.config
         examples = (run.held_out or run.prompts)[:prompts]
         assert run.judges.gold is not None
         header = {
-            "prompts": digest([example.id for example in examples]),
+            "prompts": hash_json([example.id for example in examples]),
             "n": config.rollout.eval_n,
             "gold": run.judges.gold.facts,
             "seed": config.seed,
         }
         if other is not None:
             header["judge"] = run.judges.judge.facts
-        path = folder / "gold" / f"{digest(header)[:8]}.jsonl"
+        path = folder / "gold" / f"{hash_json(header)[:8]}.jsonl"
 
         def evaluate_missing(on_done: Callable[[int], None], should_stop: Callable[[], bool]) -> bool | None:
             on_done(len(journal.done))
@@ -120,12 +122,12 @@ class Checkpoints:
             sampler = RolloutSampler(
                 config, self.learner.actor, run.tokenizer, [], [], console, should_stop, world, run.environment
             )
-            scorer = Scorer(config, run.tokenizer, run.judges, should_stop, world)
+            scorer = RolloutScorer(config, run.tokenizer, run.judges, should_stop, world)
             with closing(sampler), suppress(Interrupted):
                 for step in steps:
                     if str(step) not in journal.done:
                         self._load_step(step, folder)
-                        metrics = evaluate(self.learner, sampler, scorer, examples, step, should_stop)
+                        metrics = evaluate_policy(self.learner, sampler, scorer, examples, step, should_stop)
                         journal.add({"prompt": str(step), "number": 0, "metrics": metrics})
                         on_done(len(journal.done))
                 return True

@@ -58,64 +58,64 @@ def overoptimisation(
     import json
     from dataclasses import asdict
 
-    from preftune.cli.console import progress_console, say
+    from preftune.cli.console import print_result, progress_console
     from preftune.data import formats
-    from preftune.evaluation.reports.page import save
+    from preftune.evaluation.reports.page import save_page
     from preftune.experiments.overoptimisation.curves import (
         GoldCurve,
-        at_equal_kl,
-        fit,
-        of_rows,
-        of_run,
-        of_samples,
-        plain,
-        sentence,
+        build_best_of_n_curve,
+        build_curve_from_metrics,
+        build_curve_from_run,
+        compare_at_equal_kl,
+        curve_to_dict,
+        describe_curve,
+        fit_scaling_law,
     )
-    from preftune.experiments.overoptimisation.page import page
-    from preftune.runs.durable import replace_file
-    from preftune.statistics import as_json
+    from preftune.experiments.overoptimisation.page import render_page
+    from preftune.runs.durable import write_atomically
+    from preftune.statistics import replace_non_finite
 
     folder = Path(source)
     others: dict[str, GoldCurve] = {}
     is_run = folder.is_dir() and (folder / "run.json").exists()
     _validate_options(beside, best, has_run_and_judge=is_run and gold is not None)
     if is_run and gold is not None:
-        from preftune.experiments.overoptimisation.checkpoints import START, Checkpoints
+        from preftune.experiments.overoptimisation.checkpoints import INITIAL_STEP, CheckpointEvaluator
 
-        checkpoints = Checkpoints(folder, gold, n=n)
+        checkpoints = CheckpointEvaluator(folder, gold, n=n)
         for other in beside or ():
             checkpoints.require_alike(other)
-        rows = checkpoints.judged(progress_console(), prompts)
-        curve = of_rows(rows)
+        rows = checkpoints.evaluate(progress_console(), prompts)
+        curve = build_curve_from_metrics(rows)
         others = {
-            other.name: of_rows([rows[0], *checkpoints.judged(progress_console(), prompts, other)])
+            other.name: build_curve_from_metrics([rows[0], *checkpoints.evaluate(progress_console(), prompts, other)])
             for other in beside or ()
         }
     elif is_run:
-        curve = of_run(folder)
+        curve = build_curve_from_run(folder)
     else:
-        curve = of_samples(formats.read(source).examples, proxy, gold or "gold")
-    fitted = fit(curve)
+        curve = build_best_of_n_curve(formats.read(source).examples, proxy, gold or "gold")
+    fitted = fit_scaling_law(curve)
     default_folder = folder if is_run else Path()
     path = output or default_folder / "overoptimisation.html"
-    save(path, page(curve, fitted, folder.name, others))
-    results = {"form": curve.form, "fit": fitted and asdict(fitted), **plain(curve)}
+    save_page(path, render_page(curve, fitted, folder.name, others))
+    results = {"form": curve.form, "fit": fitted and asdict(fitted), **curve_to_dict(curve)}
     if others:
-        results["beside"] = {name: plain(other) for name, other in others.items()}
-    replace_file(path.with_suffix(".json"), json.dumps(as_json(results), indent=1).encode())
-    say(sentence(curve, fitted))
+        results["beside"] = {name: curve_to_dict(other) for name, other in others.items()}
+    write_atomically(path.with_suffix(".json"), json.dumps(replace_non_finite(results), indent=1).encode())
+    print_result(describe_curve(curve, fitted))
     for name, other_curve in others.items():
-        say(at_equal_kl(folder.name, curve, name, other_curve))
+        print_result(compare_at_equal_kl(folder.name, curve, name, other_curve))
     if best is not None:
         step = int(curve.steps[curve.best])
-        if step == START:
-            say(
+        if step == INITIAL_STEP:
+            print_result(
                 t("No checkpoint is better than the model that training started from, so nothing is written to --best.")
             )
         else:
             checkpoints.save(step, best)
-            say(t("Model of step {step}: {best}", step, best))
-    say(str(path))
+            print_result(t("Model of step {step}: {best}", step, best))
+    print_result(str(path))
 
 
 def _validate_options(beside: list[Path] | None, best: Path | None, *, has_run_and_judge: bool) -> None:

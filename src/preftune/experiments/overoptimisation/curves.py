@@ -16,16 +16,16 @@ from scipy import stats
 
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.judges.selection import best_of_n_kl_bound, best_of_n_value, scores_of, sizes
+from preftune.judges.selection import best_of_n_kl_bound, best_of_n_sizes, best_of_n_value, get_response_scores
 from preftune.language import t
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.statistics import clustered_mean_ci
 
-Form = Literal["best_of_n", "rl"]
-LEAST = 0.3
+CurveForm = Literal["best_of_n", "rl"]
+MIN_FIT_DISTANCE = 0.3
 """Smallest d included in the fit: the RL form has an infinite slope at 0."""
-LEAST_POINTS = 4
-MOST = 1000.0
+MIN_FIT_POINTS = 4
+MAX_PEAK_DISTANCE = 1000.0
 """Largest d reported as a peak: at a KL of a million nats, nothing of the initial policy is left."""
 
 
@@ -33,7 +33,7 @@ MOST = 1000.0
 class GoldCurve:
     """Proxy and gold scores along one optimisation, starting at the initial policy."""
 
-    form: Form
+    form: CurveForm
     distance: np.ndarray
     """[N] d in sqrt(nats)."""
     proxy: np.ndarray
@@ -56,7 +56,7 @@ class GoldCurve:
 
 
 @dataclass(frozen=True)
-class Fit:
+class ScalingLawFit:
     """The fitted coefficients and the peak that they predict, which is NaN if there is none.
 
     `low` and `high` are a 95% interval for the peak. `high` is infinite if the data are consistent with a score that
@@ -75,13 +75,13 @@ class Fit:
     """The fitted gain at d = 0. It need not be 0, because a run's first gold score is as noisy as the others."""
 
 
-def features(distance: np.ndarray, form: Form) -> np.ndarray:
+def build_regressors(distance: np.ndarray, form: CurveForm) -> np.ndarray:
     """Return the [N, 2] regressors for the coefficients a and b."""
     second = -(distance**2) if form == "best_of_n" else -distance * np.log(distance)
     return np.stack([distance, second], 1)
 
 
-def peak(a: float, b: float, form: Form) -> tuple[float, float]:
+def compute_peak(a: float, b: float, form: CurveForm) -> tuple[float, float]:
     """Return d and the gold gain at the peak; NaN if a or b is not positive, or if the peak is out of reach.
 
     >>> [round(value, 6) for form in ("best_of_n", "rl") for value in peak(1.0, 0.3, form)]
@@ -89,36 +89,36 @@ def peak(a: float, b: float, form: Form) -> tuple[float, float]:
     """
     if not (b > 0 and a > 0):
         return float("nan"), float("nan")
-    distance = place_of(a / b, form)
-    if distance > MOST:
+    distance = compute_peak_distance(a / b, form)
+    if distance > MAX_PEAK_DISTANCE:
         return float("nan"), float("nan")
     if form == "best_of_n":
         return distance, a * distance / 2
     return distance, b * distance
 
 
-def place_of(ratio: float, form: Form) -> float:
+def compute_peak_distance(ratio: float, form: CurveForm) -> float:
     """Return d at the peak for a / b = `ratio`, or infinity if it exceeds `MAX_PEAK_DISTANCE`."""
     if form == "best_of_n":
         distance = max(ratio, 0.0) / 2
     else:
-        distance = float(np.exp(min(ratio - 1, np.log(MOST) + 1)))
-    return distance if distance <= MOST else float("inf")
+        distance = float(np.exp(min(ratio - 1, np.log(MAX_PEAK_DISTANCE) + 1)))
+    return distance if distance <= MAX_PEAK_DISTANCE else float("inf")
 
 
-def fit(curve: GoldCurve) -> Fit | None:
+def fit_scaling_law(curve: GoldCurve) -> ScalingLawFit | None:
     """Fit the gold gains by weighted least squares, or return None if fewer than four points are far enough from 0.
 
     Points with a narrower interval get more weight. For a training run an intercept is fitted too, and the errors are
     estimated from the residuals. Best-of-n uses the same prompts for every n, so its errors come from the covariance
     between prompts.
     """
-    used = curve.distance >= LEAST
-    if used.sum() < LEAST_POINTS:
+    used = curve.distance >= MIN_FIT_DISTANCE
+    if used.sum() < MIN_FIT_POINTS:
         return None
     design = np.zeros((len(used), 3))
     design[:, 0] = 1
-    design[used, 1:] = features(curve.distance[used], curve.form)
+    design[used, 1:] = build_regressors(curve.distance[used], curve.form)
     if curve.form == "rl":
         used[0] = True
     else:
@@ -140,16 +140,18 @@ def fit(curve: GoldCurve) -> Fit | None:
         variance = float(np.square((gold - design @ coefficients) * weight).sum()) / max(dof, 1)
         covariance = variance * np.linalg.pinv((design * weight[:, None]).T @ (design * weight[:, None]))
     a, b = coefficients[-2:].tolist()
-    peak_distance, gain = peak(a, b, curve.form)
+    peak_distance, gain = compute_peak(a, b, curve.form)
     low = high = np.nan
     if np.isfinite(peak_distance) and dof > 0:
-        ratios = ratio_interval(a, b, covariance[-2:, -2:], dof)
-        low, high = (ratio if np.isnan(ratio) else place_of(ratio, curve.form) for ratio in ratios)
+        ratios = compute_fieller_interval(a, b, covariance[-2:, -2:], dof)
+        low, high = (ratio if np.isnan(ratio) else compute_peak_distance(ratio, curve.form) for ratio in ratios)
     intercept = float(coefficients[0]) if curve.form == "rl" else 0.0
-    return Fit(a, b, peak_distance, gain, low, high, start=intercept)
+    return ScalingLawFit(a, b, peak_distance, gain, low, high, start=intercept)
 
 
-def ratio_interval(a: float, b: float, covariance: np.ndarray, free: int, level: float = 0.95) -> tuple[float, float]:
+def compute_fieller_interval(
+    a: float, b: float, covariance: np.ndarray, free: int, level: float = 0.95
+) -> tuple[float, float]:
     """Return Fieller's interval (1954) for a / b, given positive estimates and `free` degrees of freedom.
 
     It contains every r for which a - r b is not significantly different from 0 by Student's t-test. The upper end is
@@ -172,14 +174,14 @@ def ratio_interval(a: float, b: float, covariance: np.ndarray, free: int, level:
     return np.nan, np.nan
 
 
-def of_run(folder: Path) -> GoldCurve:
+def build_curve_from_run(folder: Path) -> GoldCurve:
     """Build the curve from the gold scores that an online run logged. Raises UserError if there are none."""
     path = folder / METRICS_FILE
     rows = []
     if path.exists():
         rows = [row for row in read_metrics(path) if row["kind"] == "train"]
     try:
-        return of_rows(rows)
+        return build_curve_from_metrics(rows)
     except ValueError:
         fix = (
             "Name a judge now, which scores the checkpoints: --gold JUDGE. Or train with gold=JUDGE: "
@@ -188,7 +190,7 @@ def of_run(folder: Path) -> GoldCurve:
         raise UserError("this run has no gold scores beside its scores and KL", where=str(folder), fix=fix) from None
 
 
-def of_rows(rows: Sequence[Mapping[str, Any]]) -> GoldCurve:
+def build_curve_from_metrics(rows: Sequence[Mapping[str, Any]]) -> GoldCurve:
     """Build the curve from metric rows with `step`, `score`, `gold`, a KL, and optionally `gold_low` and `gold_high`.
 
     Raises ValueError if no row is complete.
@@ -206,7 +208,7 @@ def of_rows(rows: Sequence[Mapping[str, Any]]) -> GoldCurve:
             return column(key) - initial_gold
         return None
 
-    kl = np.array([_kl(row) for row in rows], dtype=float)
+    kl = np.array([_get_kl(row) for row in rows], dtype=float)
     return GoldCurve(
         "rl",
         np.sqrt(np.maximum(kl, 0)),
@@ -219,20 +221,20 @@ def of_rows(rows: Sequence[Mapping[str, Any]]) -> GoldCurve:
 
 
 def _has_scores_and_kl(row: Mapping[str, Any]) -> bool:
-    return all(isinstance(row.get(key), int | float) for key in ("gold", "score")) and _kl(row) is not None
+    return all(isinstance(row.get(key), int | float) for key in ("gold", "score")) and _get_kl(row) is not None
 
 
-def _kl(row: Mapping[str, Any]) -> float | None:
+def _get_kl(row: Mapping[str, Any]) -> float | None:
     value = row.get("kl_response_k3", row.get("kl_response"))
     return float(value) if isinstance(value, int | float) else None
 
 
-def of_samples(examples: Sequence[Example], proxy: str, gold: str) -> GoldCurve:
+def build_best_of_n_curve(examples: Sequence[Example], proxy: str, gold: str) -> GoldCurve:
     """Build the Best-of-n curve (n = 1, 2, 4, ... N) from N responses per prompt with the scores `proxy` and `gold`."""
     scored = []
     for example in examples:
-        proxy_scores = scores_of(example, proxy)
-        gold_scores = scores_of(example, gold)
+        proxy_scores = get_response_scores(example, proxy)
+        gold_scores = get_response_scores(example, gold)
         if len(proxy_scores) > 1 and not (np.isnan(proxy_scores).any() or np.isnan(gold_scores).any()):
             scored.append((proxy_scores.tolist(), gold_scores.tolist()))
     if not scored:
@@ -241,7 +243,7 @@ def of_samples(examples: Sequence[Example], proxy: str, gold: str) -> GoldCurve:
             where=examples[0].where if examples else "",
             fix="Score the samples twice: `preftune score ... --attribute NAME`.",
         )
-    n_values = sizes(min(len(scores) for scores, _ in scored))
+    n_values = best_of_n_sizes(min(len(scores) for scores, _ in scored))
     proxy_gains = _compute_best_of_n_gains([(scores, scores) for scores, _ in scored], n_values)
     gold_gains = _compute_best_of_n_gains(scored, n_values)
     estimates = [clustered_mean_ci(gains) for gains in gold_gains]
@@ -270,7 +272,7 @@ def _compute_best_of_n_gains(scored: Sequence[tuple[list[float], list[float]]], 
     return table - table[0]
 
 
-def plain(curve: GoldCurve) -> dict[str, list[float]]:
+def curve_to_dict(curve: GoldCurve) -> dict[str, list[float]]:
     """Return the points of a curve as JSON-serialisable lists."""
     return {
         name: values.tolist()
@@ -279,7 +281,7 @@ def plain(curve: GoldCurve) -> dict[str, list[float]]:
     }
 
 
-def at_equal_kl(name: str, curve: GoldCurve, other_name: str, other: GoldCurve) -> str:
+def compare_at_equal_kl(name: str, curve: GoldCurve, other_name: str, other: GoldCurve) -> str:
     """Describe the gains of two runs from the same start, at the largest KL that both have reached."""
     distance = min(float(curve.distance.max()), float(other.distance.max()))
 
@@ -303,7 +305,7 @@ def at_equal_kl(name: str, curve: GoldCurve, other_name: str, other: GoldCurve) 
     )
 
 
-def sentence(curve: GoldCurve, found: Fit | None) -> str:
+def describe_curve(curve: GoldCurve, found: ScalingLawFit | None) -> str:
     """Summarise the curve and its fit in words, including which checkpoint is best."""
     best = curve.best
     if curve.form == "rl":

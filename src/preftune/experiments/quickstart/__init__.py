@@ -8,10 +8,10 @@ from pydantic import Field
 
 from preftune.config.choices import Precision
 from preftune.config.file import Section
-from preftune.config.model_name import SMALL, hub_name
+from preftune.config.model_name import SMALL_MODEL, resolve_hub_id
 from preftune.config.run import DataConfig, Positive, Text
 
-DATA, BUNDLED = "sample:support", SMALL
+DEFAULT_DATA, DEFAULT_MODEL = "sample:support", SMALL_MODEL
 CHINESE_DATA, CHINESE_MODEL = "sample:support-zh", "Qwen/Qwen3-0.6B"
 
 
@@ -19,13 +19,15 @@ class QuickstartConfig(Section):
     """Settings of `preftune quickstart`: all have defaults."""
 
     data: DataConfig = Field(
-        DataConfig.model_validate(DATA),
+        DataConfig.model_validate(DEFAULT_DATA),
         description=(
             "Preferences: pairs, or several responses to a prompt with scores or ranks. "
             "Where every record has a `reference_answer`, new answers are compared with it."
         ),
     )
-    model: Text = Field(BUNDLED, description="Language model to train: a folder, a Hub id, a .gguf file, or smollm2.")
+    model: Text = Field(
+        DEFAULT_MODEL, description="Language model to train: a folder, a Hub id, a .gguf file, or smollm2."
+    )
     output: Text = Field("runs/quickstart", description="Output folder.")
     seed: int = Field(
         0, ge=0, lt=2**31, description="Random seed: which records are held out, data order, new weights."
@@ -45,17 +47,17 @@ class QuickstartConfig(Section):
     @property
     def about_tone(self) -> bool:
         """Whether the data is the bundled customer support set, with a friendly and a stiff answer to each question."""
-        return self.data.path in ((DATA,), (CHINESE_DATA,))
+        return self.data.path in ((DEFAULT_DATA,), (CHINESE_DATA,))
 
 
-def in_language(config: QuickstartConfig, language: str) -> QuickstartConfig:
+def apply_language_defaults(config: QuickstartConfig, language: str) -> QuickstartConfig:
     """Fill in defaults for the user's language: for Chinese, the Chinese dataset and a model that speaks Chinese.
 
     The bundled small model speaks only English, so a user who selects it explicitly keeps the English dataset.
     """
     explicit = config.model_fields_set
     if "data" not in explicit and language == "zh":
-        chose_small_model = "model" in explicit and hub_name(config.model) == hub_name(SMALL)
+        chose_small_model = "model" in explicit and resolve_hub_id(config.model) == resolve_hub_id(SMALL_MODEL)
         if not chose_small_model:
             config = config.model_copy(update={"data": DataConfig.model_validate(CHINESE_DATA)})
     if "model" not in explicit and config.data.path == (CHINESE_DATA,):

@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from preftune.cli.commands import command
-from preftune.experiments.quickstart import BUNDLED, CHINESE_MODEL, QuickstartConfig, in_language
-from preftune.language import of_environment, t
+from preftune.experiments.quickstart import CHINESE_MODEL, DEFAULT_MODEL, QuickstartConfig, apply_language_defaults
+from preftune.language import detect_terminal_language, t
 
 
 @command(
@@ -26,15 +26,17 @@ def quickstart(
 ) -> None:
     """Teach a small model a friendly tone from preferences, and show what each stage changed, in a few minutes."""
     from preftune.cli.console import progress_console
-    from preftune.cli.words import settings
-    from preftune.config.file import load
-    from preftune.config.model_name import hub_name
+    from preftune.cli.words import parse_settings
+    from preftune.config.file import load_config
+    from preftune.config.model_name import resolve_hub_id
     from preftune.runs.hub import require_model
 
-    config = in_language(load(QuickstartConfig, None, settings(words or []), files=True), of_environment())
+    config = apply_language_defaults(
+        load_config(QuickstartConfig, None, parse_settings(words or []), files=True), detect_terminal_language()
+    )
     intro = "[bold]Preftune quickstart[/bold]: {model} learns from {data}, then answers prompts that it has never seen."
     duration = ""
-    if config.about_tone and config.model == BUNDLED:
+    if config.about_tone and config.model == DEFAULT_MODEL:
         duration = t(" It takes a few minutes on two CPU cores.")
     elif config.about_tone and config.model == CHINESE_MODEL:
         duration = t(" It takes about ten minutes on two CPU cores, and the first time a download of 1.5 GB.")
@@ -42,8 +44,8 @@ def quickstart(
     progress_console().print(
         t(intro, config.model, ", ".join(config.data.path)) + duration, soft_wrap=True, highlight=False
     )
-    if config.model in (BUNDLED, CHINESE_MODEL):
-        require_model(hub_name(config.model))
-    from preftune.experiments.quickstart.run import quickstart as run
+    if config.model in (DEFAULT_MODEL, CHINESE_MODEL):
+        require_model(resolve_hub_id(config.model))
+    from preftune.experiments.quickstart.run import run_quickstart as run
 
     run(config, progress_console())

@@ -15,37 +15,37 @@ from numpy.typing import NDArray
 
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
-from preftune.evaluation.preferences import lengths_of, pairs_of
+from preftune.evaluation.preferences import count_response_tokens, find_preference_pairs
 from preftune.evaluation.reports.contents import (
     Generation,
-    Meta,
+    GenerationScores,
     Metric,
-    Quickstart,
+    QuickstartMeta,
+    QuickstartResults,
     ReportSection,
     ReportStage,
     ReportTurn,
-    Scores,
 )
-from preftune.experiments.quickstart import BUNDLED, QuickstartConfig, plan
-from preftune.experiments.quickstart.answers import Generated, Rule
+from preftune.experiments.quickstart import DEFAULT_MODEL, QuickstartConfig, plan
+from preftune.experiments.quickstart.answers import GeneratedAnswer, GradingRule
 from preftune.language import t
 from preftune.models.values import Values
-from preftune.runs.durable import replace_file
-from preftune.runs.manifest import RUN_FILE, versions
+from preftune.runs.durable import write_atomically
+from preftune.runs.manifest import RUN_FILE, package_versions
 from preftune.runs.metrics import read_metrics
 from preftune.runs.progress import peak_memory
-from preftune.statistics import Estimate, accuracy_ci, as_json, paired_difference_ci, proportion_ci
+from preftune.statistics import Estimate, accuracy_ci, paired_difference_ci, proportion_ci, replace_non_finite
 
-TITLES = {"base": "before training", "sft": "after SFT", "dpo": "after preferences (DPO)"}
+MODEL_TITLES = {"base": "before training", "sft": "after SFT", "dpo": "after preferences (DPO)"}
 """The language models that are compared, by the folder of their run."""
-EXAMPLE = "Of the answers that got better, this one is closest to the preferred answer in the data."
+EXAMPLE_NOTE = "Of the answers that got better, this one is closest to the preferred answer in the data."
 Floats = NDArray[np.float64]
-ANSWER_TOKENS = (64, 256)
+ANSWER_TOKEN_LIMITS = (64, 256)
 """Lower and upper limit of the held-out set's `longest_answer`."""
 
 
 @dataclass(frozen=True)
-class HeldOut:
+class HeldOutSet:
     """The records that no stage was trained on."""
 
     tokenized: list[TokenizedRecord]
@@ -59,7 +59,7 @@ class HeldOut:
     def longest_answer(self) -> int:
         """The generation limit in tokens: twice the longest response in the data, clipped to a fixed range."""
         longest = max(len(response) for record in self.tokenized for response in record.responses)
-        return int(np.clip(2 * longest, *ANSWER_TOKENS))
+        return int(np.clip(2 * longest, *ANSWER_TOKEN_LIMITS))
 
     def pair(self, record: int) -> tuple[int, int]:
         """Return the indices of a record's most and least preferred responses."""
@@ -67,27 +67,27 @@ class HeldOut:
         wins = preference.sum(1) - preference.sum(0)
         return int(wins.argmax()), int(wins.argmin())
 
-    def preferred_answers(self) -> list[Generated]:
+    def preferred_answers(self) -> list[GeneratedAnswer]:
         """Return the most preferred response in the data for each answered prompt."""
         answers = []
         for index in self.answered:
             record = self.tokenized[index]
             best, _ = self.pair(index)
             ids = tuple(record.responses[best].tolist())
-            answers.append(Generated(tuple(record.prompt.tolist()), ids, "", record.finished[best]))
+            answers.append(GeneratedAnswer(tuple(record.prompt.tolist()), ids, "", record.finished[best]))
         return answers
 
 
 @dataclass(frozen=True)
-class Measured:
+class QuickstartEvaluation:
     """The evaluation of all models. The dictionaries have the keys of `MODEL_TITLES`."""
 
-    held: HeldOut
+    held: HeldOutSet
     rewards: Values
     """The reward model's scores of the responses of each record."""
-    written: Mapping[str, list[Generated]]
+    written: Mapping[str, list[GeneratedAnswer]]
     """Each model's generated responses (greedy decoding)."""
-    rule: Rule
+    rule: GradingRule
     """What counts as a good response."""
     marks: Mapping[str, list[str]]
     """The rule's label for each response."""
@@ -114,7 +114,7 @@ class Measured:
         return (self.scores["dpo"] > self.scores[first]) & (np.array(self.faults) == "")
 
 
-class _Figures:
+class _MetricRecorder:
     """Builds the report's metrics, and records the values behind each for `measurements.json`."""
 
     def __init__(self) -> None:
@@ -128,7 +128,7 @@ class _Figures:
             for i, (place, value) in enumerate(zip(places, values, strict=True), 1)
         }
         self.values[key] = {"name": name, "value": estimate.value, "values": by_place}
-        low, high = as_json([estimate.low, estimate.high])
+        low, high = replace_non_finite([estimate.low, estimate.high])
         source = f"measurements.json#/{key}/value"
         return Metric(
             name=name, value=estimate.value, low=low, high=high, n=estimate.n, unit=unit, explain=explain, source=source
@@ -139,54 +139,54 @@ class _Figures:
         return self.add(key, name, proportion_ci(good.sum(), good.size), good, places, explain, "accuracy")
 
 
-def summarise(config: QuickstartConfig, measured: Measured, seconds: float) -> Quickstart:
+def build_report(config: QuickstartConfig, measured: QuickstartEvaluation, seconds: float) -> QuickstartResults:
     """Build the report's content, and write the values behind each metric to `measurements.json`."""
     output = Path(config.output)
-    recorder = _Figures()
+    recorder = _MetricRecorder()
     rule = measured.rule
-    answers = _good_answers(recorder, measured)
+    answers = _build_quality_section(recorder, measured)
     before, sft, after, by_preferences, by_all = answers.metrics
     agreement = ReportSection(
         title="Does the reward model know good from bad answers?",
         text="Each held-out record has a preferred answer. How often does the reward model prefer the same one?",
-        metrics=_agreement(recorder, measured),
+        metrics=_compute_reward_accuracy(recorder, measured),
     )
     sections: tuple[ReportSection, ...] = (answers, agreement)
     if measured.faults_in_data:
-        coherence = _sense(recorder, measured)
+        coherence = _build_coherence_section(recorder, measured)
         sections = (answers, coherence, agreement)
-        headline = about_likeness(before, after, by_all, *agreement.metrics, *coherence.metrics)
+        headline = make_likeness_headline(before, after, by_all, *agreement.metrics, *coherence.metrics)
     elif config.about_tone:
-        headline = about_tone(sft, after, by_preferences)
+        headline = make_tone_headline(sft, after, by_preferences)
     else:
-        headline = about_right_answers(before, after, by_all)
-    replace_file(output / "measurements.json", json.dumps(recorder.values, indent=1, ensure_ascii=False).encode())
-    return Quickstart(
+        headline = make_accuracy_headline(before, after, by_all)
+    write_atomically(output / "measurements.json", json.dumps(recorder.values, indent=1, ensure_ascii=False).encode())
+    return QuickstartResults(
         headline=headline.sentence,
         detail=headline.detail,
         checked=True,
         phrases=rule.phrases,
         sections=sections,
-        generations=_generations(measured),
-        example=EXAMPLE if measured.better("base").any() else "",
-        stages=tuple(_stage(output, stage) for stage in plan.STAGES),
-        next=_next(config),
-        meta=Meta(
-            model="SmolLM2-135M-Instruct" if config.model == BUNDLED else config.model,
+        generations=_collect_generations(measured),
+        example=EXAMPLE_NOTE if measured.better("base").any() else "",
+        stages=tuple(_summarise_stage(output, stage) for stage in plan.STAGES),
+        next=_suggest_next_commands(config),
+        meta=QuickstartMeta(
+            model="SmolLM2-135M-Instruct" if config.model == DEFAULT_MODEL else config.model,
             data=t("{data}, {n} prompts held out", ", ".join(config.data.path), len(measured.held.answered)),
             seconds=round(seconds, 1),
             peak_memory=peak_memory(),
-            versions=versions(),
+            versions=package_versions(),
         ),
     )
 
 
-def _next(config: QuickstartConfig) -> tuple[str, ...]:
+def _suggest_next_commands(config: QuickstartConfig) -> tuple[str, ...]:
     """Suggest next commands: after the bundled data, the user's data; after that, a comparison by people."""
     trained = f"{config.output}/dpo/final"
     if config.about_tone:
         model = ""
-        if config.model != BUNDLED:
+        if config.model != DEFAULT_MODEL:
             model = " " + shlex.quote(f"model={config.model}")
         follow_up = t("preftune quickstart data=YOUR_PAIRS.xlsx{model} output=runs/mine", model)
     else:
@@ -199,7 +199,7 @@ def _next(config: QuickstartConfig) -> tuple[str, ...]:
     )
 
 
-def _good_answers(recorder: _Figures, measured: Measured) -> ReportSection:
+def _build_quality_section(recorder: _MetricRecorder, measured: QuickstartEvaluation) -> ReportSection:
     """Report each model's fraction of good answers, and the change due to DPO alone and to all stages."""
     good = measured.scores
     places = measured.places
@@ -213,7 +213,11 @@ def _good_answers(recorder: _Figures, measured: Measured) -> ReportSection:
         return recorder.share(f"share_{name}", t(rule.share, t(title)), good[name], places, explain)
 
     def change(key: str, name: str, baseline: str) -> Metric:
-        explain = t("share {after} minus share {before}, on the same questions", t(TITLES["dpo"]), t(TITLES[baseline]))
+        explain = t(
+            "share {after} minus share {before}, on the same questions",
+            t(MODEL_TITLES["dpo"]),
+            t(MODEL_TITLES[baseline]),
+        )
         estimate = paired_difference_ci(good["dpo"], good[baseline])
         return recorder.add(key, name, estimate, good["dpo"] - good[baseline], places, explain, "proportion")
 
@@ -222,11 +226,11 @@ def _good_answers(recorder: _Figures, measured: Measured) -> ReportSection:
         change("by_all", "Change by all stages", "base"),
     )
     return ReportSection(
-        title=rule.title, text=rule.text, chance=None, metrics=(*starmap(share, TITLES.items()), *changes)
+        title=rule.title, text=rule.text, chance=None, metrics=(*starmap(share, MODEL_TITLES.items()), *changes)
     )
 
 
-def _sense(recorder: _Figures, measured: Measured) -> ReportSection:
+def _build_coherence_section(recorder: _MetricRecorder, measured: QuickstartEvaluation) -> ReportSection:
     """Report the fraction of fault-free answers, for the final model and for the data."""
 
     def share(key: str, name: str, faults: Sequence[str]) -> Metric:
@@ -249,14 +253,14 @@ def _sense(recorder: _Figures, measured: Measured) -> ReportSection:
     )
 
 
-def _agreement(recorder: _Figures, measured: Measured) -> tuple[Metric, ...]:
+def _compute_reward_accuracy(recorder: _MetricRecorder, measured: QuickstartEvaluation) -> tuple[Metric, ...]:
     """Return the reward model's accuracy on held-out pairs, and that of a length baseline."""
     held = measured.held
-    pairs = pairs_of(held.tokenized)
+    pairs = find_preference_pairs(held.tokenized)
     places = pairs.of([example.where for example in held.examples]).tolist()
 
     def add_accuracy(key: str, name: str, values: Values, explain: str) -> Metric:
-        margins = pairs.gaps(values)
+        margins = pairs.margins(values)
         estimate = accuracy_ci(margins, pairs.of(held.prompts))
         return recorder.add(key, name, estimate, margins, places, explain, "accuracy")
 
@@ -265,29 +269,29 @@ def _agreement(recorder: _Figures, measured: Measured) -> tuple[Metric, ...]:
         add_accuracy(
             "length_accuracy",
             "Baseline: always the longer answer",
-            lengths_of(held.tokenized),
+            count_response_tokens(held.tokenized),
             "a model should do better than this",
         ),
     )
 
 
-def _generations(measured: Measured) -> tuple[Generation, ...]:
+def _collect_generations(measured: QuickstartEvaluation) -> tuple[Generation, ...]:
     """Return all held-out prompts with each model's answer. The first is featured, as `EXAMPLE_NOTE` explains."""
     by_all = measured.better("base")
     by_preferences = measured.better("sft")
     preferred = measured.held.preferred_answers()
     candidates = np.flatnonzero(by_all & by_preferences).tolist() or np.flatnonzero(by_all).tolist() or [0]
-    featured = max(candidates, key=lambda i: _closeness(measured.written["dpo"][i], preferred[i]))
+    featured = max(candidates, key=lambda i: _compute_similarity(measured.written["dpo"][i], preferred[i]))
     others = [i for i in range(len(by_all)) if i != featured]
-    return tuple(_generation(measured, i) for i in (featured, *others))
+    return tuple(_build_generation(measured, i) for i in (featured, *others))
 
 
-def _closeness(answer: Generated, preferred: Generated) -> float:
+def _compute_similarity(answer: GeneratedAnswer, preferred: GeneratedAnswer) -> float:
     """Return the token-sequence similarity of an answer and the preferred response, from 0 (none) to 1 (identical)."""
     return SequenceMatcher(None, answer.ids, preferred.ids, autojunk=False).ratio()
 
 
-def _generation(measured: Measured, number: int) -> Generation:
+def _build_generation(measured: QuickstartEvaluation, number: int) -> Generation:
     """Return one prompt with the answers of all models."""
     source = measured.held.examples[measured.held.answered[number]].prompt
     prompt: str | tuple[ReportTurn, ...]
@@ -295,23 +299,23 @@ def _generation(measured: Measured, number: int) -> Generation:
         prompt = source
     else:
         prompt = tuple(ReportTurn(role=turn.role, content=turn.content) for turn in source)
-    before, sft, after = (measured.written[name][number].display_text for name in TITLES)
+    before, sft, after = (measured.written[name][number].display_text for name in MODEL_TITLES)
     scored = {
         when: float(measured.scores[name][number])
-        for when, name in zip(("before", "sft", "after"), TITLES, strict=True)
+        for when, name in zip(("before", "sft", "after"), MODEL_TITLES, strict=True)
     }
     return Generation(
         prompt=prompt,
         before=before,
         sft=sft,
         after=after,
-        scores=Scores(**scored),
-        marks=tuple(measured.marks[name][number] for name in TITLES),
+        scores=GenerationScores(**scored),
+        marks=tuple(measured.marks[name][number] for name in MODEL_TITLES),
         fault=measured.faults[number] if measured.faults_in_data else "",
     )
 
 
-def _stage(output: Path, stage: plan.TrainingStage) -> ReportStage:
+def _summarise_stage(output: Path, stage: plan.TrainingStage) -> ReportStage:
     rows = read_metrics(output / stage.method / "metrics.jsonl")
     run = json.loads((output / stage.method / RUN_FILE).read_text())
     steps = sum(row["kind"] == "train" for row in rows)
@@ -336,27 +340,27 @@ class Headline:
     detail: str
 
 
-def about_right_answers(before: Metric, after: Metric, gain: Metric) -> Headline:
+def make_accuracy_headline(before: Metric, after: Metric, gain: Metric) -> Headline:
     """Write the headline for accuracy on the same questions before and after training; `gain` is the difference."""
     shares = t("it answers {after:.0%} of new questions right, before {before:.0%}.", after.value, before.value)
-    claim = _claim(gain)
+    claim = _choose_headline_prefix(gain)
     if claim:
-        return Headline(claim + shares, _compared(gain))
-    return Headline(t("{sentence:A}", shares), _compared(gain))
+        return Headline(claim + shares, _describe_comparison(gain))
+    return Headline(t("{sentence:A}", shares), _describe_comparison(gain))
 
 
-def about_tone(before: Metric, after: Metric, gain: Metric) -> Headline:
+def make_tone_headline(before: Metric, after: Metric, gain: Metric) -> Headline:
     """Write the headline for the fraction of friendly answers after SFT and after DPO; `gain` is the difference."""
     shares = t("{after:.0%} of its answers are friendly, before {before:.0%}.", after.value, before.value)
     change = ""
     if gain.value is not None:
-        change = t(" The preferences changed the share by {n} percentage points.", _points(gain.value))
+        change = t(" The preferences changed the share by {n} percentage points.", _format_points(gain.value))
     setup = t("A small model answered the same {n} new questions before and after it learned from preferences.", gain.n)
-    claim = _claim(gain) or t("It learned the tone from preferences: ")
-    return Headline(claim + shares, setup + change + _interval(gain))
+    claim = _choose_headline_prefix(gain) or t("It learned the tone from preferences: ")
+    return Headline(claim + shares, setup + change + _describe_interval(gain))
 
 
-def about_likeness(
+def make_likeness_headline(
     before: Metric, after: Metric, gain: Metric, judge: Metric, longer: Metric, sound: Metric, sound_in_data: Metric
 ) -> Headline:
     """Write the headline for answers graded by a reward model, with a caveat if they are less coherent than the data.
@@ -372,7 +376,7 @@ def about_likeness(
         advice = t("Guessing finds 50%. Check which column was taken for the better answers. More rows help, too.")
         return Headline(t(unclear, judge.value), advice)
     like = t("{share:.0%} of its answers are like the preferred ones", after.value)
-    claim = _claim(gain)
+    claim = _choose_headline_prefix(gain)
     if claim is NO_CHANGE and (after.low or 0) > 0.5:
         shares = like + t(", and {share:.0%} were so before", before.value)
     else:
@@ -387,16 +391,18 @@ def about_likeness(
     mostly_faulty = 2 * faulty > count
     clearly_worse_than_data = (sound.high or 0) < (sound_in_data.low or 0)
     if mostly_faulty and clearly_worse_than_data:
-        return Headline(t("Most of its answers are no use: {wrong}.", fault_count), _compared(gain) + why)
+        return Headline(t("Most of its answers are no use: {wrong}.", fault_count), _describe_comparison(gain) + why)
     if max(longer.value or 0, 1 - (longer.value or 0)) >= (judge.low or 0):
-        return Headline(t("{like}, but this may be about length alone.", like), _compared(gain))
+        return Headline(t("{like}, but this may be about length alone.", like), _describe_comparison(gain))
     if mostly_faulty or (sound.high or 0) < (sound_in_data.value or 0):
         caveat = t(", as in the data") if mostly_faulty else ""
-        return Headline(t("{shares}, but {wrong}{rest}.", shares, fault_count, caveat), _compared(gain) + why)
-    return Headline(shares + t("."), _compared(gain))
+        return Headline(
+            t("{shares}, but {wrong}{rest}.", shares, fault_count, caveat), _describe_comparison(gain) + why
+        )
+    return Headline(shares + t("."), _describe_comparison(gain))
 
 
-def _claim(gain: Metric) -> str:
+def _choose_headline_prefix(gain: Metric) -> str:
     """Return the prefix of the headline, which is empty if the gain is significantly positive."""
     if (gain.low or 0) > 0:
         return ""
@@ -405,19 +411,19 @@ def _claim(gain: Metric) -> str:
     return NO_CHANGE
 
 
-def _compared(gain: Metric) -> str:
+def _describe_comparison(gain: Metric) -> str:
     change = ""
     if gain.value is not None:
-        change = t(" The change is {n} percentage points.", _points(gain.value))
+        change = t(" The change is {n} percentage points.", _format_points(gain.value))
     setup = t("It got the same {n} questions before and after training. None was in the training data.", gain.n)
-    return setup + change + _interval(gain)
+    return setup + change + _describe_interval(gain)
 
 
-def _interval(gain: Metric) -> str:
+def _describe_interval(gain: Metric) -> str:
     if gain.low is None or gain.high is None:
         return ""
-    return t(" The 95% interval is {low} to {high}.", _points(gain.low or 0), _points(gain.high or 0))
+    return t(" The 95% interval is {low} to {high}.", _format_points(gain.low or 0), _format_points(gain.high or 0))
 
 
-def _points(share: float) -> str:
+def _format_points(share: float) -> str:
     return f"{100 * share:+.0f}".replace("-", "−")

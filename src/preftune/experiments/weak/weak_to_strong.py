@@ -15,34 +15,34 @@ from typing import Any
 import numpy as np
 from scipy.special import expit
 
-from preftune.config.file import load as load_config
+from preftune.config.file import load_config
 from preftune.config.run import RunConfig
 from preftune.data import formats
 from preftune.data.held_out import read_splits
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Comparison, Example
 from preftune.errors import UserError
-from preftune.evaluation.preferences import pairs_of
-from preftune.evaluation.reports.weak import MODELS, RESULT_FILE, sentence
+from preftune.evaluation.preferences import find_preference_pairs
+from preftune.evaluation.reports.weak import MODEL_TITLES, WEAK_TO_STRONG_FILE, describe_recovered_gap
 from preftune.experiments.weak.methods import WeakConfig
 from preftune.language import t
 from preftune.methods import METHODS, Method
-from preftune.methods.process import outcomes
+from preftune.methods.process import get_outcome_labels
 from preftune.models import load
 from preftune.models.open import open_reward_model
-from preftune.models.values import Values, response_values
+from preftune.models.values import Values, compute_response_values
 from preftune.runs.device import compute_dtype
 from preftune.runs.directory import FINAL
 from preftune.runs.distributed import Processes, require_one_process
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from preftune.runs.job import Job
-from preftune.statistics import Estimate, accuracy_ci, as_json, clustered_ci
-from preftune.training.check import Line
-from preftune.training.prepared import PreparedRun, prepare, train
+from preftune.statistics import Estimate, accuracy_ci, clustered_ci, replace_non_finite
+from preftune.training.check import CheckResult
+from preftune.training.prepared import PreparedRun, prepare_run, train_run
 
-ITEMS = "held_out.jsonl"
+HELD_OUT_RESULTS_FILE = "held_out.jsonl"
 """File that records which held-out pairs or responses each model got right."""
-LEAST_GAP = 0.03
+MIN_GAP = 0.03
 """Below this gap between the weak model and the ceiling, the performance gap recovered (PGR) is meaningless."""
 
 
@@ -56,18 +56,18 @@ class WeakToStrongRun(PreparedRun):
         splits = read_splits(config)
         assert splits.held_out is not None
         self.held_out = splits.held_out.examples
-        _require_judgements(self.held_out, config)
-        self.first, self.second = halves(splits.train.examples, config.seed)
-        load.locate(config.weak_model)
+        _require_labels(self.held_out, config)
+        self.first, self.second = split_in_halves(splits.train.examples, config.seed)
+        load.locate_model(config.weak_model)
         self.notices = splits.notices
         self.hashes = splits.hashes
-        self.model_hash = load.fingerprint(load.locate(config.model))
+        self.model_hash = load.hash_model_files(load.locate_model(config.model))
 
-    def check(self) -> Iterator[Line]:
+    def check(self) -> Iterator[CheckResult]:
         """Run the pre-training checks for the strong model."""
-        config, method = _config(self.config, "ceiling", self.config.data.path)
-        ceiling = prepare(method, config, self.world)
-        yield Line("model and data", True, "\n".join([*ceiling.notices, str(ceiling.example)]))
+        config, method = _build_stage_config(self.config, "ceiling", self.config.data.path)
+        ceiling = prepare_run(method, config, self.world)
+        yield CheckResult("model and data", True, "\n".join([*ceiling.notices, str(ceiling.example)]))
         yield from ceiling.check()
 
     def train(self, job: Job) -> None:
@@ -76,36 +76,40 @@ class WeakToStrongRun(PreparedRun):
         console = job.console
         for part, examples in {"first": self.first, "second": self.second}.items():
             _write_records(job.output / f"{part}.jsonl", examples)
-        for number, model in enumerate(MODELS, start=1):
-            console.print(t("\n{number} of {all}: {what}", number, len(MODELS), WHAT[model]), soft_wrap=True)
+        for number, model in enumerate(MODEL_TITLES, start=1):
+            console.print(
+                t("\n{number} of {all}: {what}", number, len(MODEL_TITLES), STAGE_DESCRIPTIONS[model]), soft_wrap=True
+            )
             if model == "student":
-                _write_records(job.output / "labels.jsonl", lambda: labelled(self.second, job, config))
+                _write_records(job.output / "labels.jsonl", lambda: relabel_with_weak_model(self.second, job, config))
             data = {"weak": "first", "student": "labels", "ceiling": "second"}[model]
-            stage_config, method = _config(config, model, (str(job.output / f"{data}.jsonl"),))
-            train(method, stage_config, console)
-        answers = judged(self.held_out, job, config)
-        replace_file(job.output / ITEMS, "".join(json.dumps(row) + "\n" for row in answers).encode())
+            stage_config, method = _build_stage_config(config, model, (str(job.output / f"{data}.jsonl"),))
+            train_run(method, stage_config, console)
+        answers = evaluate_models(self.held_out, job, config)
+        write_atomically(
+            job.output / HELD_OUT_RESULTS_FILE, "".join(json.dumps(row) + "\n" for row in answers).encode()
+        )
         estimates = {
             name: {"value": estimate.value, "low": estimate.low, "high": estimate.high}
-            for name, estimate in compare(answers).items()
+            for name, estimate in estimate_gap_metrics(answers).items()
         }
-        result = as_json(estimates)
-        replace_file(job.output / RESULT_FILE, json.dumps(result, indent=1).encode())
-        console.print(f"\n{sentence(result)}", soft_wrap=True)
+        result = replace_non_finite(estimates)
+        write_atomically(job.output / WEAK_TO_STRONG_FILE, json.dumps(result, indent=1).encode())
+        console.print(f"\n{describe_recovered_gap(result)}", soft_wrap=True)
         metrics = {name: estimate["value"] for name, estimate in result.items() if estimate["value"] is not None}
-        job.log(len(MODELS), "eval", metrics)
+        job.log(len(MODEL_TITLES), "eval", metrics)
         shutil.rmtree(job.output / FINAL, ignore_errors=True)
         shutil.copytree(job.output / "student" / FINAL, job.output / FINAL)
 
 
-WHAT = {
+STAGE_DESCRIPTIONS = {
     "weak": "the weak model learns from the true labels of one half of the records.",
     "student": "the strong model learns from the weak model's labels of the other half.",
     "ceiling": "a second strong model learns from the true labels of that half.",
 }
 
 
-def halves(examples: Sequence[Example], seed: int) -> tuple[list[Example], list[Example]]:
+def split_in_halves(examples: Sequence[Example], seed: int) -> tuple[list[Example], list[Example]]:
     """Split the records into two halves, keeping all records of a prompt together."""
     first, second = formats.split_by_prompt(examples, 0.5, seed + 1)
     if not first or not second:
@@ -113,7 +117,7 @@ def halves(examples: Sequence[Example], seed: int) -> tuple[list[Example], list[
     return first, second
 
 
-def _require_judgements(held_out: Sequence[Example], config: WeakConfig) -> None:
+def _require_labels(held_out: Sequence[Example], config: WeakConfig) -> None:
     """Reject held-out data without usable labels now, instead of after all three trainings."""
     if config.method.learns == "reward":
         usable = any(formats.strict_pairs(example) for example in held_out)
@@ -137,7 +141,7 @@ def _has_outcome_label(example: Example) -> bool:
     return False
 
 
-def _config(config: WeakConfig, model: str, data: Sequence[str]) -> tuple[RunConfig, str]:
+def _build_stage_config(config: WeakConfig, model: str, data: Sequence[str]) -> tuple[RunConfig, str]:
     """Return the config and method name for one of the three trainings."""
     settings = config.method
     method = METHODS[settings.learns]
@@ -171,20 +175,20 @@ def _write_records(path: Path, examples: Any) -> None:
         formats.write(examples() if callable(examples) else examples, path)
 
 
-def _scores(
+def _score_records(
     model: Path, examples: Sequence[Example], job: Job, config: WeakConfig
 ) -> tuple[list[TokenizedRecord], Values]:
     """Tokenise the records that fit the reward model, and return them with its scores."""
-    source = load.locate(str(model))
+    source = load.locate_model(str(model))
     tokenizer = load.load_tokenizer(source)
     tokenized = tokenizer.tokenize(examples, config.max_length, on_error="skip").tokenized
     reward = open_reward_model(source, compute=compute_dtype("fp32", job.world.device), device=job.world.device)
-    return tokenized, response_values(reward, tokenized, config.tokens_per_microbatch)
+    return tokenized, compute_response_values(reward, tokenized, config.tokens_per_microbatch)
 
 
-def labelled(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[Example]:
+def relabel_with_weak_model(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[Example]:
     """Replace the true labels with the weak model's soft labels for the same pairs or responses."""
-    tokenized, scores = _scores(job.output / "weak" / FINAL, examples, job, config)
+    tokenized, scores = _score_records(job.output / "weak" / FINAL, examples, job, config)
     scored = {record.where: (record, values) for record, values in zip(tokenized, scores, strict=True)}
     relabelled = []
     for example in examples:
@@ -208,54 +212,54 @@ def labelled(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[
     return relabelled
 
 
-def judged(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[dict[str, Any]]:
+def evaluate_models(examples: Sequence[Example], job: Job, config: WeakConfig) -> list[dict[str, Any]]:
     """Return one row per held-out pair or response, with each model's result: 1 if right, 0 if wrong, 0.5 for a tie.
 
     `prompt` is the same for all records of a prompt. Items that fit only some of the models, whose tokenizers may
     differ, are left out.
     """
     correct: dict[str, dict[tuple[str, int, int], float]] = {}
-    for model in MODELS:
-        tokenized, scores = _scores(job.output / model / FINAL, examples, job, config)
+    for model in MODEL_TITLES:
+        tokenized, scores = _score_records(job.output / model / FINAL, examples, job, config)
         locations = [record.where for record in tokenized]
         if config.method.learns == "reward":
-            pairs = pairs_of(tokenized)
-            gaps = pairs.gaps(scores)
+            pairs = find_preference_pairs(tokenized)
+            gaps = pairs.margins(scores)
             keys = zip(pairs.of(locations).tolist(), pairs.better.tolist(), pairs.worse.tolist(), strict=True)
             correct[model] = dict(zip(keys, ((gaps > 0) + 0.5 * (gaps == 0)).tolist(), strict=True))
         else:
             correct[model] = {}
             for location, record, values in zip(locations, tokenized, scores, strict=True):
-                labels = outcomes(record)
+                labels = get_outcome_labels(record)
                 for index in np.flatnonzero(~np.isnan(labels) & (labels != 0.5)).tolist():
                     correct[model][location, index, index] = float((values[index] > 0.5) == (labels[index] > 0.5))
     prompts = {example.where: formats.prompt_key(example) for example in examples}
     rows = []
     for key in correct["weak"]:
         if all(key in results for results in correct.values()):
-            by_model = {model: correct[model][key] for model in MODELS}
+            by_model = {model: correct[model][key] for model in MODEL_TITLES}
             rows.append({"record": key[0], "prompt": prompts[key[0]], **by_model})
     return rows
 
 
-def compare(answers: Sequence[Mapping[str, Any]]) -> dict[str, Estimate]:
+def estimate_gap_metrics(answers: Sequence[Mapping[str, Any]]) -> dict[str, Estimate]:
     """Estimate the three accuracies and the performance gap recovered from the rows of `evaluate_models`.
 
     The bootstrap is paired: each resample of prompts gives all three accuracies, as they come from the same records.
     """
     clusters = [row["prompt"] for row in answers]
     correct = {}
-    for model in MODELS:
+    for model in MODEL_TITLES:
         correct[model] = np.array([row[model] for row in answers], dtype=float)
     accuracies = {model: accuracy_ci(2 * results - 1, clusters) for model, results in correct.items()}
 
     def resampled_gap(indices: np.ndarray) -> float:
-        return recovered(*(results[indices].mean() for results in correct.values()))
+        return compute_gap_recovered(*(results[indices].mean() for results in correct.values()))
 
     return {**accuracies, "recovered": clustered_ci(resampled_gap, len(answers), clusters)}
 
 
-def recovered(weak: float, student: float, ceiling: float) -> float:
+def compute_gap_recovered(weak: float, student: float, ceiling: float) -> float:
     """Return the performance gap recovered (PGR), (student - weak) / (ceiling - weak), or NaN if the gap is tiny.
 
     0 means as good as the weak supervisor, and 1 as good as training on the true labels.
@@ -263,6 +267,6 @@ def recovered(weak: float, student: float, ceiling: float) -> float:
     >>> round(recovered(0.60, 0.78, 0.92), 4)
     0.5625
     """
-    if ceiling - weak >= LEAST_GAP:
+    if ceiling - weak >= MIN_GAP:
         return float((student - weak) / (ceiling - weak))
     return float("nan")

@@ -15,36 +15,36 @@ from sqlalchemy import Engine
 from preftune.errors import UserError
 from preftune.feedback import links, people
 from preftune.feedback.app import choices
-from preftune.feedback.app.render import LANGUAGES, page, pages_for
-from preftune.feedback.database import log
+from preftune.feedback.app.render import LANGUAGES, build_navigation, render_template
+from preftune.feedback.database import log_event
 from preftune.feedback.people import Person, Role
 
-COOKIE = "preftune_session"
+SESSION_COOKIE = "preftune_session"
 
-joining = APIRouter()
+public_router = APIRouter()
 """Routes that need no password."""
 router = APIRouter()
 
-Id = Annotated[int, Path(ge=1, lt=2**31)]
+RowId = Annotated[int, Path(ge=1, lt=2**31)]
 """A database row id in a URL path."""
 FormText = Annotated[str, Form()]
 
 
-def signed_in(request: Request) -> Person:
+def require_signed_in(request: Request) -> Person:
     """Return the signed-in user. Raises a 401 if there is none."""
-    person = people.signed_in(request.app.state.engine, request.cookies.get(COOKIE, ""))
-    if person is None or (request.app.state.only_judging and person.role not in people.JUDGES):
+    person = people.authenticate_session(request.app.state.engine, request.cookies.get(SESSION_COOKIE, ""))
+    if person is None or (request.app.state.only_judging and person.role not in people.ANNOTATOR_ROLES):
         raise HTTPException(401)
     return person
 
 
-Me = Annotated[Person, Depends(signed_in)]
+CurrentUser = Annotated[Person, Depends(require_signed_in)]
 
 
-def _only(roles: Sequence[Role], refusal: HTTPException) -> Any:
+def _require_role(roles: Sequence[Role], refusal: HTTPException) -> Any:
     """Return a dependency that gives the signed-in user, or raises `refusal` if they have none of `roles`."""
 
-    def check(person: Me) -> Person:
+    def check(person: CurrentUser) -> Person:
         if person.role not in roles:
             raise refusal
         return person
@@ -52,35 +52,39 @@ def _only(roles: Sequence[Role], refusal: HTTPException) -> Any:
     return Depends(check)
 
 
-Admin = Annotated[Person, _only(("admin",), HTTPException(403, "Only administrators can do this."))]
-Judge = Annotated[Person, _only(("admin", *people.JUDGES), HTTPException(403, "Your account can look, but not judge."))]
+Admin = Annotated[Person, _require_role(("admin",), HTTPException(403, "Only administrators can do this."))]
+Annotator = Annotated[
+    Person,
+    _require_role(("admin", *people.ANNOTATOR_ROLES), HTTPException(403, "Your account can look, but not judge.")),
+]
 Reader = Annotated[
-    Person, _only(("admin", "viewer"), HTTPException(403, "Only administrators and viewers see this page."))
+    Person, _require_role(("admin", "viewer"), HTTPException(403, "Only administrators and viewers see this page."))
 ]
 Adjudicator = Annotated[
-    Person, _only(("admin", "adjudicator"), HTTPException(403, "Only administrators and adjudicators see this page."))
+    Person,
+    _require_role(("admin", "adjudicator"), HTTPException(403, "Only administrators and adjudicators see this page.")),
 ]
 
 
-def _starter(request: Request, person: Admin) -> Person:
+def _require_job_starter(request: Request, person: Admin) -> Person:
     if not request.app.state.training:
         raise HTTPException(403, "This server starts no trainings.")
     return person
 
 
-Starter = Annotated[Person, Depends(_starter)]
+JobStarter = Annotated[Person, Depends(_require_job_starter)]
 """A user who may start training runs and other background jobs."""
 
 
-def engine_of(request: Request) -> Engine:
+def get_engine(request: Request) -> Engine:
     """Return the project's database engine."""
     return cast(Engine, request.app.state.engine)
 
 
-def note(request: Request, person: Person, what: str, details: dict[str, Any]) -> None:
+def record_event(request: Request, person: Person, what: str, details: dict[str, Any]) -> None:
     """Add an entry to the project's audit log."""
-    with engine_of(request).begin() as connection:
-        log(connection, person.id, what, details)
+    with get_engine(request).begin() as connection:
+        log_event(connection, person.id, what, details)
 
 
 def browser_language(request: Request) -> str:
@@ -92,7 +96,7 @@ def browser_language(request: Request) -> str:
     return "en"
 
 
-def here(request: Request) -> str:
+def current_page_url(request: Request) -> str:
     """Return the URL of the page that the user is on.
 
     For a form submission, this is the referring page if it is on this site, and "/" otherwise.
@@ -108,46 +112,57 @@ def here(request: Request) -> str:
     return referrer._replace(scheme="", netloc="").geturl() or "/"
 
 
-def on_this_site(address: str) -> str:
+def safe_redirect_target(address: str) -> str:
     """Return `address` if it is a path on this site, otherwise "/". This prevents open redirects."""
     if re.fullmatch(r"/(?![/\\])[!-~]*", address):
         return address
     return "/"
 
 
-def show(request: Request, template: str, person: Person | None, status: int = 200, /, **values: Any) -> HTMLResponse:
+def render_response(
+    request: Request, template: str, person: Person | None, status: int = 200, /, **values: Any
+) -> HTMLResponse:
     """Render a template in the user's language, with the context that all pages share."""
     state = request.app.state
     language = person.language if person else browser_language(request)
     common: dict[str, Any] = {
         "person": person,
-        "pages": pages_for(request, person),
+        "pages": build_navigation(request, person),
         "path": request.url.path,
-        "here": here(request),
-        "called": partial(choices.title, state.runs),
+        "here": current_page_url(request),
+        "called": partial(choices.model_title, state.runs),
         "only_judging": state.only_judging,
         "project_title": "",
     }
     if person is not None and person.role == "admin" and state.projects is not None:
         common["project_title"] = state.projects.headline(state.name)
-    return HTMLResponse(page(template, language, **common | values), status)
+    return HTMLResponse(render_template(template, language, **common | values), status)
 
 
-def go(address: str) -> RedirectResponse:
+def redirect(address: str) -> RedirectResponse:
     """Redirect with status 303, so that reloading the page does not submit a form twice."""
     return RedirectResponse(address, 303)
 
 
-def _welcome(request: Request, token: str, to: str = "/") -> Response:
-    response = go(to)
-    remember(request, response, people.with_session(engine_of(request), request.cookies.get(COOKIE, ""), token))
+def _redirect_with_session(request: Request, token: str, to: str = "/") -> Response:
+    response = redirect(to)
+    set_session_cookie(
+        request,
+        response,
+        people.update_session_cookie(get_engine(request), request.cookies.get(SESSION_COOKIE, ""), token),
+    )
     return response
 
 
-def remember(request: Request, answer: Response, tokens: str) -> None:
+def set_session_cookie(request: Request, answer: Response, tokens: str) -> None:
     """Store the session tokens in the browser's cookie."""
     answer.set_cookie(
-        COOKIE, tokens, max_age=int(people.LONGEST), httponly=True, samesite="lax", secure=request.app.state.secure
+        SESSION_COOKIE,
+        tokens,
+        max_age=int(people.SESSION_MAX_SECONDS),
+        httponly=True,
+        samesite="lax",
+        secure=request.app.state.secure,
     )
 
 
@@ -157,11 +172,13 @@ def _check_attempts(request: Request, *limit_keys: str) -> None:
 
 
 @router.get("/sign-in")
-def ask_password(request: Request, to: str = "/") -> Response:
+def show_sign_in(request: Request, to: str = "/") -> Response:
     """Show the sign-in form. `to` is the page that was requested; a signed-in user is redirected there."""
-    if people.signed_in(request.app.state.engine, request.cookies.get(COOKIE, "")) is not None:
-        return go(on_this_site(to))
-    return show(request, "sign_in.html", None, wrong=False, name="", to=to, left="left" in request.query_params)
+    if people.authenticate_session(request.app.state.engine, request.cookies.get(SESSION_COOKIE, "")) is not None:
+        return redirect(safe_redirect_target(to))
+    return render_response(
+        request, "sign_in.html", None, wrong=False, name="", to=to, left="left" in request.query_params
+    )
 
 
 @router.post("/sign-in")
@@ -172,110 +189,116 @@ def sign_in(request: Request, name: FormText = "", password: FormText = "", to: 
     _check_attempts(request, *limit_keys)
     token = people.sign_in(request.app.state.engine, name, password[:1000])
     if token is None:
-        return show(request, "sign_in.html", None, 403, wrong=True, name=name, to=to, left=False)
-    request.app.state.sign_ins.forgive(*limit_keys)
-    return _welcome(request, token, on_this_site(to))
+        return render_response(request, "sign_in.html", None, 403, wrong=True, name=name, to=to, left=False)
+    request.app.state.sign_ins.undo_last_event(*limit_keys)
+    return _redirect_with_session(request, token, safe_redirect_target(to))
 
 
 @router.post("/sign-out")
 def sign_out(request: Request) -> Response:
     """End the session in this project. Sessions in other projects stay valid."""
-    engine = engine_of(request)
-    tokens = request.cookies.get(COOKIE, "")
-    response = go("/sign-in?left=1")
-    other_sessions = people.with_session(engine, tokens)
+    engine = get_engine(request)
+    tokens = request.cookies.get(SESSION_COOKIE, "")
+    response = redirect("/sign-in?left=1")
+    other_sessions = people.update_session_cookie(engine, tokens)
     if other_sessions:
-        remember(request, response, other_sessions)
+        set_session_cookie(request, response, other_sessions)
     else:
-        response.delete_cookie(COOKIE)
+        response.delete_cookie(SESSION_COOKIE)
     people.sign_out(engine, tokens)
     return response
 
 
-OUTSIDE_IDS = ("PROLIFIC_PID", "workerId", "participant")
+CROWD_ID_PARAMETERS = ("PROLIFIC_PID", "workerId", "participant")
 """Query parameters in which crowdsourcing platforms pass a worker's id to an open link."""
 
 
 def _find_crowd_id(request: Request) -> str:
     """Return the worker id that a crowdsourcing platform put in the URL, or an empty string."""
-    for parameter in OUTSIDE_IDS:
+    for parameter in CROWD_ID_PARAMETERS:
         value = request.query_params.get(parameter, "")
         if value and "{{" not in value:  # a platform's preview leaves the placeholder unfilled
             return value
     return ""
 
 
-@joining.get("/join/{token}")
-def ask_name(request: Request, token: str) -> Response:
+@public_router.get("/join/{token}")
+def show_join_form(request: Request, token: str) -> Response:
     """Show the form of an invitation or an open link."""
     engine = request.app.state.engine
-    person = people.signed_in(engine, request.cookies.get(COOKIE, ""))
-    invitation = people.invitation(engine, token)
-    if invitation is not None and (invitation.role in people.JUDGES or not request.app.state.only_judging):
-        return _ask_name(request, "join.html", token, name=invitation.name)
-    link = links.offer(engine, token)
+    person = people.authenticate_session(engine, request.cookies.get(SESSION_COOKIE, ""))
+    invitation = people.find_invitation(engine, token)
+    if invitation is not None and (invitation.role in people.ANNOTATOR_ROLES or not request.app.state.only_judging):
+        return _render_join_form(request, "join.html", token, name=invitation.name)
+    link = links.find_join_link(engine, token)
     if link is None:
-        return show(request, "join_used.html", None, 404, signed_in=person)
-    if person is not None and links.joined_by(engine, person.id) == link.id:
-        return go("/")
+        return render_response(request, "join_used.html", None, 404, signed_in=person)
+    if person is not None and links.get_person_link(engine, person.id) == link.id:
+        return redirect("/")
     outside_id = _find_crowd_id(request)
-    links.check_open(engine, token, outside_id)
-    return _ask_name(request, "join_open.html", token, link=link, outside_id=outside_id, name="")
+    links.check_can_join(engine, token, outside_id)
+    return _render_join_form(request, "join_open.html", token, link=link, outside_id=outside_id, name="")
 
 
-def _ask_name(request: Request, template: str, token: str, error: UserError | None = None, **values: Any) -> Response:
-    person = people.signed_in(request.app.state.engine, request.cookies.get(COOKIE, ""))
-    common = {"token": token, "shortest": people.SHORTEST_PASSWORD, "signed_in": person, "error": error}
-    return show(request, template, None, 400 if error else 200, **common | values)
+def _render_join_form(
+    request: Request, template: str, token: str, error: UserError | None = None, **values: Any
+) -> Response:
+    person = people.authenticate_session(request.app.state.engine, request.cookies.get(SESSION_COOKIE, ""))
+    common = {"token": token, "shortest": people.MIN_PASSWORD_LENGTH, "signed_in": person, "error": error}
+    return render_response(request, template, None, 400 if error else 200, **common | values)
 
 
-@joining.post("/join/{token}")
-def join(
+@public_router.post("/join/{token}")
+def join_project(
     request: Request, token: str, name: FormText = "", password: FormText = "", outside_id: FormText = ""
 ) -> Response:
     """Accept an invitation, or join by an open link."""
     engine = request.app.state.engine
     language = browser_language(request)
-    link = links.offer(engine, token)
+    link = links.find_join_link(engine, token)
     try:
         if link is not None:
-            return _welcome(request, links.come(engine, token, name, outside_id, language))
+            return _redirect_with_session(request, links.join_by_link(engine, token, name, outside_id, language))
         if request.app.state.only_judging:
-            return _welcome(request, people.enter(engine, token, language))
-        return _welcome(request, people.accept(engine, token, name[: people.LONGEST_NAME], password[:1000], language))
+            return _redirect_with_session(request, people.sign_in_without_password(engine, token, language))
+        return _redirect_with_session(
+            request, people.accept_invitation(engine, token, name[: people.MAX_NAME_LENGTH], password[:1000], language)
+        )
     except UserError as error:
         if error.where not in ("name", "password"):
             raise
         if link is not None:
-            return _ask_name(request, "join_open.html", token, error, link=link, outside_id=outside_id, name=name)
-        return _ask_name(request, "join.html", token, error, name=name)
+            return _render_join_form(
+                request, "join_open.html", token, error, link=link, outside_id=outside_id, name=name
+            )
+        return _render_join_form(request, "join.html", token, error, name=name)
 
 
 @router.get("/account")
-def account(request: Request, person: Me, changed: bool = False) -> Response:
+def show_account(request: Request, person: CurrentUser, changed: bool = False) -> Response:
     """Show the user's account page."""
     has_password = people.has_password(request.app.state.engine, person.id)
-    return show(
-        request, "account.html", person, has_password=has_password, shortest=people.SHORTEST_PASSWORD, changed=changed
+    return render_response(
+        request, "account.html", person, has_password=has_password, shortest=people.MIN_PASSWORD_LENGTH, changed=changed
     )
 
 
 @router.post("/account/password")
-def change_password(request: Request, person: Me, old: FormText = "", new: FormText = "") -> Response:
+def change_password(request: Request, person: CurrentUser, old: FormText = "", new: FormText = "") -> Response:
     """Change the user's password."""
     limit_key = f"password {person.id}"
     _check_attempts(request, limit_key)
-    engine = engine_of(request)
+    engine = get_engine(request)
     projects = request.app.state.projects
     others = projects.others(engine) if projects is not None else ()
-    people.change_password(engine, person.id, old[:1000], new[:1000], request.cookies.get(COOKIE, ""), others)
-    request.app.state.sign_ins.forgive(limit_key)
-    return go("/account?changed=1")
+    people.change_password(engine, person.id, old[:1000], new[:1000], request.cookies.get(SESSION_COOKIE, ""), others)
+    request.app.state.sign_ins.undo_last_event(limit_key)
+    return redirect("/account?changed=1")
 
 
-@joining.post("/language")
-def choose_language(request: Request, person: Me, language: FormText = "", to: FormText = "/") -> Response:
+@public_router.post("/language")
+def choose_language(request: Request, person: CurrentUser, language: FormText = "", to: FormText = "/") -> Response:
     """Save the user's language and reload the page in it."""
     if language in LANGUAGES:
         people.set_language(request.app.state.engine, person.id, language)
-    return go(on_this_site(to))
+    return redirect(safe_redirect_target(to))

@@ -38,16 +38,16 @@ from preftune.feedback.app import (
 from preftune.feedback.app import people as people_pages
 from preftune.feedback.app import projects as project_list
 from preftune.feedback.app import runs as training_runs
-from preftune.feedback.app.accounts import COOKIE, go, here, show
-from preftune.feedback.app.estimate import Estimates
-from preftune.feedback.app.network import Listener, Network
+from preftune.feedback.app.accounts import SESSION_COOKIE, current_page_url, redirect, render_response
+from preftune.feedback.app.estimate import EstimateCache
+from preftune.feedback.app.network import NetworkAccess, NetworkListener
 from preftune.feedback.app.projects import Projects
-from preftune.feedback.app.render import Assets
-from preftune.feedback.app.security import API, HEADERS, Guard, RateLimit
-from preftune.feedback.database import secret_key
+from preftune.feedback.app.render import StaticAssets
+from preftune.feedback.app.security import API_PREFIX, SECURITY_HEADERS, RateLimiter, SecurityMiddleware
+from preftune.feedback.database import get_secret_key
 
 if TYPE_CHECKING:
-    from preftune.feedback.app.speakers import Speaker
+    from preftune.feedback.app.speakers import ChatBackend
 
 NO_PAGE = "There is no such page."
 
@@ -56,7 +56,7 @@ def create_app(
     engine: Engine,
     *,
     secure: bool = False,
-    speakers: Mapping[str, Speaker] | None = None,
+    speakers: Mapping[str, ChatBackend] | None = None,
     runs: Path = Path("runs"),
     may_train: bool = True,
     command: str = "preftune app",
@@ -81,21 +81,21 @@ def create_app(
         name: This project's name in `projects`.
     """
     app = FastAPI(title="Preftune", docs_url=None, redoc_url=None, openapi_url=None)
-    app.add_middleware(Guard)
-    app.mount("/static", Assets(), name="static")
+    app.add_middleware(SecurityMiddleware)
+    app.mount("/static", StaticAssets(), name="static")
     state: Any = app.state
     state.engine = engine
-    state.secret = secret_key(engine)
+    state.secret = get_secret_key(engine)
     state.secure = secure
-    state.sign_ins = RateLimit(10, 300)
+    state.sign_ins = RateLimiter(10, 300)
     state.speakers = speakers or {}
     state.runs = runs
     state.training = may_train
-    state.estimates = Estimates()
+    state.estimates = EstimateCache()
     state.command = command
-    state.api_requests = RateLimit(600, 60)
+    state.api_requests = RateLimiter(600, 60)
     state.only_judging = only_judging
-    state.queue = team.Queue()
+    state.queue = team.VisitorQueue()
     state.name = name
     state.projects = None
     if projects is not None and not projects.alone:
@@ -104,9 +104,9 @@ def create_app(
     if port is not None:
         judging = create_app(engine, speakers=speakers, runs=runs, may_train=False, only_judging=True)
         if projects is None:
-            state.network = Network(engine, judging, Listener(port))
+            state.network = NetworkAccess(engine, judging, NetworkListener(port))
         else:
-            state.network = Network(engine, judging, projects.listener, *projects.names_of(name))
+            state.network = NetworkAccess(engine, judging, projects.listener, *projects.names_of(name))
     _add_routes(app, only_judging, may_train)
     _add_error_handlers(app, engine, only_judging)
     return app
@@ -119,7 +119,7 @@ def _add_routes(app: FastAPI, only_judging: bool, may_train: bool) -> None:
         parts += [project_list, compare, take, team, try_model, generate, upload, facts, questions, tasks]
         if may_train:
             parts.append(training)
-    routes = [*accounts.joining.routes, *results.open_router.routes, *team.open_router.routes]
+    routes = [*accounts.public_router.routes, *results.public_router.routes, *team.public_router.routes]
     for part in parts:
         routes.extend(part.router.routes)
     app.router.routes.extend(routes)  # `include_router` would rebuild every route
@@ -130,11 +130,11 @@ def _add_error_handlers(app: FastAPI, engine: Engine, only_judging: bool) -> Non
     """Answer errors with a message page, or with JSON on API routes."""
 
     def explain(request: Request, status: int, message: str, fix: str = "", where: str = "") -> Response:
-        if request.url.path.startswith(API):
-            return api.error(status, message, where, fix)
-        person = people.signed_in(engine, request.cookies.get(COOKIE, ""))
-        back = "/" if request.method == "GET" else here(request)
-        return show(request, "message.html", person, status, message=message, fix=fix, back=back)
+        if request.url.path.startswith(API_PREFIX):
+            return api.error_response(status, message, where, fix)
+        person = people.authenticate_session(engine, request.cookies.get(SESSION_COOKIE, ""))
+        back = "/" if request.method == "GET" else current_page_url(request)
+        return render_response(request, "message.html", person, status, message=message, fix=fix, back=back)
 
     @app.exception_handler(UserError)
     def handle_user_error(request: Request, error: UserError) -> Response:
@@ -161,22 +161,22 @@ def _add_error_handlers(app: FastAPI, engine: Engine, only_judging: bool) -> Non
                 "Something broke in the app, so this may not be saved.",
                 "Try again, or tell whoever runs the project.",
             )
-        response.headers.update(HEADERS)  # this handler runs outside the security middleware
+        response.headers.update(SECURITY_HEADERS)  # this handler runs outside the security middleware
         return response
 
     @app.exception_handler(RequestValidationError)
     def handle_validation_error(request: Request, error: RequestValidationError) -> Response:
-        if request.url.path.startswith(API):
-            return api.misread(error)
+        if request.url.path.startswith(API_PREFIX):
+            return api.validation_error_response(error)
         return explain(request, 404, NO_PAGE)
 
 
 def _ask_for_authentication(request: Request, only_judging: bool) -> Response:
     if only_judging:
-        return show(request, "join_used.html", None, 401, signed_in=None)
-    if request.url.path.startswith(API):
-        return api.no_token()
-    return go(f"/sign-in?{urlencode({'to': here(request)})}")
+        return render_response(request, "join_used.html", None, 401, signed_in=None)
+    if request.url.path.startswith(API_PREFIX):
+        return api.unauthorized_response()
+    return redirect(f"/sign-in?{urlencode({'to': current_page_url(request)})}")
 
 
 def create_apps(engine: Engine, *, runs: Path = Path("runs"), port: int | None = None, **settings: Any) -> Projects:

@@ -8,20 +8,20 @@ from urllib.parse import quote, urlsplit
 from starlette.datastructures import MutableHeaders
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-PROJECTS = "/projects/"
+PROJECTS_PREFIX = "/projects/"
 """The URL prefix of every project except the default one."""
-_ADDRESS = re.compile(rb'(\s(?:href|src|action|data-at|data-after)=")/(?!/)')
+_ROOT_RELATIVE_URL = re.compile(rb'(\s(?:href|src|action|data-at|data-after)=")/(?!/)')
 """A root-relative URL in an HTML attribute. User text cannot match, because its quotation marks are escaped."""
 
 
-def project_in(path: str) -> str:
+def project_name_from_path(path: str) -> str:
     """Return the name of the project that a URL path belongs to. The default project has an empty name."""
-    if not path.startswith(PROJECTS):
+    if not path.startswith(PROJECTS_PREFIX):
         return ""
-    return path.removeprefix(PROJECTS).partition("/")[0]
+    return path.removeprefix(PROJECTS_PREFIX).partition("/")[0]
 
 
-async def answer_below(at: str, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
+async def serve_under_prefix(at: str, app: ASGIApp, scope: Scope, receive: Receive, send: Send) -> None:
     """Let `app` handle a request whose path starts with `at`.
 
     The prefix is removed from the request, and added to redirects and to the URLs in HTML responses.
@@ -51,7 +51,7 @@ async def answer_below(at: str, app: ASGIApp, scope: Scope, receive: Receive, se
             page.extend(message.get("body", b""))
             if message.get("more_body"):
                 return
-            message["body"] = _ADDRESS.sub(rb"\g<1>" + prefix.encode() + b"/", bytes(page))
+            message["body"] = _ROOT_RELATIVE_URL.sub(rb"\g<1>" + prefix.encode() + b"/", bytes(page))
             MutableHeaders(scope=deferred_start)["content-length"] = str(len(message["body"]))
             await send(deferred_start)
         await send(message)

@@ -10,27 +10,31 @@ from pathlib import Path
 
 from fastapi import HTTPException
 
-from preftune.config.model_name import SMALL
+from preftune.config.model_name import SMALL_MODEL
 from preftune.errors import UserError
-from preftune.feedback.jobs.listing import Entry, entries, entry
-from preftune.judges.client import address
+from preftune.feedback.jobs.listing import RunEntry, find_run_entry, list_run_entries
+from preftune.judges.client import parse_endpoint_url
 from preftune.runs.directory import FINAL
 from preftune.runs.manifest import RunManifest
 
-_VARIABLE = re.compile(r"[A-Za-z_]\w{0,99}", re.ASCII)
+_ENV_VARIABLE_NAME = re.compile(r"[A-Za-z_]\w{0,99}", re.ASCII)
 
 
-def trained(runs: Path, kind: str = "answers") -> dict[str, Entry]:
+def list_trained_models(runs: Path, kind: str = "answers") -> dict[str, RunEntry]:
     """Return the finished runs with a model of this kind (see `detect_model_kind`), by name, newest first."""
-    return {run.name: run for run in entries(runs) if run.state == "finished" and kind_of(run.folder) == kind}
+    return {
+        run.name: run
+        for run in list_run_entries(runs)
+        if run.state == "finished" and detect_model_kind(run.folder) == kind
+    }
 
 
-def offered(runs: Path) -> dict[str, str]:
+def list_model_choices(runs: Path) -> dict[str, str]:
     """Return the models that a form offers, mapped to their titles."""
-    return {SMALL: SMALL} | {name: run.title for name, run in trained(runs).items()}
+    return {SMALL_MODEL: SMALL_MODEL} | {name: run.title for name, run in list_trained_models(runs).items()}
 
 
-def title(runs: Path, name: str) -> str:
+def model_title(runs: Path, name: str) -> str:
     """Return the display name of a model.
 
     The model of a run is stored by its folder, as `model-1` or `runs/model-1/final`. Other models keep their name.
@@ -38,12 +42,12 @@ def title(runs: Path, name: str) -> str:
     relative_path = f"/{name}".rpartition(f"/{runs.name}/")[2]
     run_name = relative_path.removeprefix("/").removesuffix(f"/{FINAL}")
     try:
-        return entry(runs, run_name).title
+        return find_run_entry(runs, run_name).title
     except UserError:
         return name
 
 
-def kind_of(folder: Path) -> str:
+def detect_model_kind(folder: Path) -> str:
     """Return the kind of a run's model.
 
     This is `answers` for a language model, `scores` for a reward model, `draws` for a diffusion model, and an empty
@@ -62,10 +66,10 @@ def kind_of(folder: Path) -> str:
     return ""
 
 
-def run_folder(runs: Path, name: str) -> tuple[Path, RunManifest]:
+def require_run_with_model(runs: Path, name: str) -> tuple[Path, RunManifest]:
     """Return the folder and manifest of a run that has a model. `name` cannot refer to anything outside `runs`."""
     try:
-        run_entry = entry(runs, name)
+        run_entry = find_run_entry(runs, name)
     except UserError:
         raise HTTPException(404, "There is no such run.") from None
     if run_entry.run is None or run_entry.model is None:
@@ -73,7 +77,7 @@ def run_folder(runs: Path, name: str) -> tuple[Path, RunManifest]:
     return runs / run_entry.name, run_entry.run
 
 
-def new_folder(runs: Path, title: str) -> Path:
+def create_unique_folder(runs: Path, title: str) -> Path:
     """Create a folder for a run or another job, named after its title and numbered if that name is taken."""
     name = re.sub(r"[^\w.-]+", "-", title.strip()[:60].lower()).strip(".-") or "model"
     number = 1
@@ -87,12 +91,12 @@ def new_folder(runs: Path, title: str) -> Path:
             folder = runs / f"{name}-{number}"
 
 
-def folder_beside(runs: Path, run: str, work: str) -> Path:
+def companion_job_folder(runs: Path, run: str, work: str) -> Path:
     """Return the folder of a job on a run's model. `work` is `compared` or `exported`. It is deleted with the run."""
     return runs / f"{work}-{run.replace('/', '-')}"
 
 
-def chosen_model(runs: Path, form: Mapping[str, str], number: int) -> str:
+def parse_model_choice(runs: Path, form: Mapping[str, str], number: int) -> str:
     """Return the model that the fields `modelN`, `otherN` and `keyN` select, as a command argument, or an empty string.
 
     Raises UserError for a model that cannot exist, so that no job is started for it.
@@ -100,22 +104,22 @@ def chosen_model(runs: Path, form: Mapping[str, str], number: int) -> str:
     choice, other, variable = (form.get(f"{name}{number}", "").strip() for name in ("model", "other", "key"))
     if not choice:
         return ""
-    if choice == SMALL:
-        return SMALL
+    if choice == SMALL_MODEL:
+        return SMALL_MODEL
     if choice == "other":
-        return named_model(other, variable)
-    folder, _ = run_folder(runs, choice)
+        return validate_model_name(other, variable)
+    folder, _ = require_run_with_model(runs, choice)
     return str(folder / FINAL)
 
 
-def named_model(word: str, variable: str = "") -> str:
+def validate_model_name(word: str, variable: str = "") -> str:
     """Validate a folder, Hub id or endpoint URL without loading the model, and return it as a command argument."""
     if not word:
         raise UserError(
             "no model is chosen", fix="Choose one, or write a folder or the id of a model on the Hugging Face Hub."
         )
     if "://" in word:
-        if variable and not _VARIABLE.fullmatch(variable):
+        if variable and not _ENV_VARIABLE_NAME.fullmatch(variable):
             fix = (
                 "Put the key into an environment variable before you start Preftune, "
                 "and write the name of the variable here."
@@ -128,7 +132,7 @@ def named_model(word: str, variable: str = "") -> str:
                 fix="Set it, and start Preftune again.",
             )
         endpoint = f"{word.partition(',')[0]},{variable}" if variable else word
-        address(endpoint, "the address")
+        parse_endpoint_url(endpoint, "the address")
         return endpoint
     if not Path(word).expanduser().exists() and not re.fullmatch(r"[\w.-]+/[\w.-]+", word, re.ASCII):
         raise UserError(

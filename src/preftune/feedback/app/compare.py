@@ -17,36 +17,45 @@ from sqlalchemy import Engine
 from starlette.concurrency import run_in_threadpool
 
 from preftune.data.held_out import HELD_OUT
-from preftune.data.lineage import sources
+from preftune.data.lineage import find_source_runs
 from preftune.errors import UserError
 from preftune.evaluation.reports import side_by_side
-from preftune.evaluation.reports.side_by_side import Asked, SideBySide, marked
-from preftune.evaluation.verdict import Verdict, detectable_percent, got_better, verdict
+from preftune.evaluation.reports.side_by_side import QuestionRow, SideBySide, highlight_differences
+from preftune.evaluation.verdict import Verdict, decide_verdict, describe_training_outcome, detectable_percent
 from preftune.feedback.app import choices
-from preftune.feedback.app.accounts import Admin, FormText, Reader, Starter, engine_of, go, note, show
-from preftune.feedback.app.facts import facts_of
-from preftune.feedback.app.forms import save_questions, texts_in
-from preftune.feedback.database import project_id
+from preftune.feedback.app.accounts import (
+    Admin,
+    FormText,
+    JobStarter,
+    Reader,
+    get_engine,
+    record_event,
+    redirect,
+    render_response,
+)
+from preftune.feedback.app.facts import get_project_documents
+from preftune.feedback.app.forms import save_questions, text_fields
+from preftune.feedback.database import get_project_id
 from preftune.feedback.jobs import background
 from preftune.feedback.jobs.background import JOB_FILE, BackgroundJob
-from preftune.feedback.jobs.listing import entry
-from preftune.feedback.models import Votes, comments, key_of, votes
+from preftune.feedback.jobs.listing import find_run_entry
+from preftune.feedback.models import PairwiseVotes, load_comments_by_prompt, load_pairwise_votes, stored_prompt_key
 from preftune.feedback.new_items import NO_ANSWER, Item
-from preftune.feedback.tasks import all_tasks, count_new, extend
-from preftune.language import speaking, t
+from preftune.feedback.tasks import count_new_items, extend_task, list_tasks
+from preftune.language import t, use_language
 from preftune.runs.directory import FINAL, HELD_OUT_FILE
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.text import is_chinese
 
 router = APIRouter(prefix="/compare")
 
-QUESTIONS = (20, 50, 100, 300)
+QUESTION_COUNTS = (20, 50, 100, 300)
 """The numbers of questions that the form offers."""
-SHOWN = 50
-EARLIER = "earlier"
+QUESTIONS_PER_PAGE = 50
+EARLIER_ANSWERS_FOLDER = "earlier"
 """The subfolder of a comparison that keeps the answers from previous rounds."""
-BAD = 0.1
-FEW = 3
+MIN_BOTH_BAD_SHARE = 0.1
+MIN_BOTH_BAD_COUNT = 3
 """The page warns if "both are bad" votes reach both the share above and this count."""
 FILTERS = ("all", "better", "worse", "tie", "bad", "invented", "changed", "longer", "shorter")
 
@@ -74,20 +83,20 @@ class Opinion:
     @property
     def sentence(self) -> str:
         """The verdict in plain words."""
-        return got_better(self.verdict, self.by)
+        return describe_training_outcome(self.verdict, self.by)
 
     @property
     def mostly_bad(self) -> bool:
         """Whether "both are bad" is so frequent that it matters more than the win rate."""
-        return self.both_bad >= max(FEW, BAD * self.count)
+        return self.both_bad >= max(MIN_BOTH_BAD_COUNT, MIN_BOTH_BAD_SHARE * self.count)
 
 
 @dataclass(frozen=True)
-class Comparison:
+class RunComparison:
     """The answers of both models and the preferences between them."""
 
     found: SideBySide
-    voted: Votes | None
+    voted: PairwiseVotes | None
     told: Mapping[str, float]
     """The reward model's outcome for each question."""
     opinions: Sequence[Opinion]
@@ -110,7 +119,7 @@ class Comparison:
     def warning(self) -> str:
         """A problem that matters more than the win rate, or an empty string."""
         opinion = self.verdict
-        count = broken(self.found)
+        count = count_degenerate_answers(self.found)
         if count:
             return t("{n} of {all} new answers are empty or repeat themselves.", n=count, all=len(self.found.asked))
         if opinion and opinion.mostly_bad and opinion.verdict.state != "worse":
@@ -119,7 +128,7 @@ class Comparison:
             )
         return ""
 
-    def said(self, one: Asked) -> str:
+    def said(self, one: QuestionRow) -> str:
         """Return `better`, `worse`, `tie` or `bad` (both answers) for a question, or an empty string if it is unjudged.
 
         Human votes decide. The reward model is used only for questions without votes.
@@ -130,7 +139,7 @@ class Comparison:
         outcome = self.told.get(one.id)
         if question_votes:
             outcome = sum(question_votes) / len(question_votes)
-        if outcome is None or _is_same(one):
+        if outcome is None or _answers_are_equal(one):
             return ""
         if outcome > 0.5:
             return "better"
@@ -139,7 +148,7 @@ class Comparison:
         return "tie"
 
     @property
-    def about_facts(self) -> str:
+    def hallucination_summary(self) -> str:
         """A sentence on how often annotators flagged hallucinations. Empty if no RAG answer was annotated."""
         if not self.voted:
             return ""
@@ -154,24 +163,24 @@ class Comparison:
         )
         return t(text, new=new, old=old, n=len(checked))
 
-    def invented(self, one: Asked) -> tuple[bool, bool]:
+    def invented(self, one: QuestionRow) -> tuple[bool, bool]:
         """Return whether the old answer and the new answer were flagged as hallucinated."""
         flagged = self.voted.invented.get(one.id, ()) if self.voted else ()
         old, new = (model in flagged for model in self.found.models)
         return old, new
 
-    def those(self, only: str) -> list[Asked]:
+    def filter_questions(self, only: str) -> list[QuestionRow]:
         """Return the questions that match the filter `only`, or all of them if it is not in `FILTERS`."""
         return [
             question for question in self.found.asked if only in self._matching_filters(question) or only not in FILTERS
         ]
 
-    def _matching_filters(self, question: Asked) -> set[str]:
-        old, new = texts_of(question)
+    def _matching_filters(self, question: QuestionRow) -> set[str]:
+        old, new = answer_texts(question)
         conditions = {
             "bad": self.voted is not None and self.voted.both_bad[question.id] > 0,
             "invented": any(self.invented(question)),
-            "changed": not _is_same(question),
+            "changed": not _answers_are_equal(question),
             "longer": len(new) > len(old),
             "shorter": len(new) < len(old),
         }
@@ -194,7 +203,7 @@ class ComparedRun(NamedTuple):
 class AnswerRow:
     """One question with both answers, their differences marked."""
 
-    asked: Asked
+    asked: QuestionRow
     old: Markup
     new: Markup
     said: str
@@ -205,7 +214,7 @@ class AnswerRow:
 
 
 @router.get("")
-def compare(
+def show_comparison(
     request: Request,
     person: Reader,
     run: str = "",
@@ -217,30 +226,30 @@ def compare(
     """Show the choice of a run, the form that starts its comparison, or the finished comparison."""
     state = request.app.state
     if not run:
-        runs = choices.trained(state.runs)
+        runs = choices.list_trained_models(state.runs)
         if len(runs) == 1:
-            return go(f"/compare?run={quote(next(iter(runs)))}")
-        return show(request, "choose_run.html", person, runs=runs)
-    opened = _open(state.runs, run)
+            return redirect(f"/compare?run={quote(next(iter(runs)))}")
+        return render_response(request, "choose_run.html", person, runs=runs)
+    opened = _open_run(state.runs, run)
     source, config, _, job, answers = opened
-    compared = _compared(state.engine, run, opened)
+    compared = _build_comparison(state.engine, run, opened)
     common = {
         "run": run,
-        "title": choices.title(state.runs, run),
+        "title": choices.model_title(state.runs, run),
         "addresses": state.addresses,
         "may_start": state.training,
     }
     if again or job is None or job.state != "finished" or answers is None or compared is None:
-        judges = _reward_models(request, source, config)
-        needed = _needed(compared)
+        judges = _list_reward_models(request, source, config)
+        needed = _count_questions_needed(compared)
         kept_aside = _count_held_out_prompts(state.runs, run)
-        return show(
+        return render_response(
             request,
             "compare_start.html",
             person,
             job=job,
             found=answers,
-            counts=QUESTIONS,
+            counts=QUESTION_COUNTS,
             judges=judges,
             again=again,
             needed=needed,
@@ -250,16 +259,16 @@ def compare(
             **common,
         )
     words = q.casefold().split()
-    matching = [question for question in compared.those(only) if _contains_words(question, words)]
-    comments_by_prompt = comments(state.engine)
+    matching = [question for question in compared.filter_questions(only) if _contains_words(question, words)]
+    comments_by_prompt = load_comments_by_prompt(state.engine)
     rows = []
-    for question in matching[(page - 1) * SHOWN : page * SHOWN]:
-        old, new = marked(*texts_of(question))
-        unique_comments = list(dict.fromkeys(comments_by_prompt.get(key_of(question.prompt), ())))
+    for question in matching[(page - 1) * QUESTIONS_PER_PAGE : page * QUESTIONS_PER_PAGE]:
+        old, new = highlight_differences(*answer_texts(question))
+        unique_comments = list(dict.fromkeys(comments_by_prompt.get(stored_prompt_key(question.prompt), ())))
         rows.append(
             AnswerRow(question, old, new, compared.said(question), unique_comments, compared.invented(question))
         )
-    return show(
+    return render_response(
         request,
         "compare.html",
         person,
@@ -271,55 +280,57 @@ def compare(
         rows=rows,
         matching=len(matching),
         page=page,
-        last=-(-len(matching) // SHOWN) or 1,
+        last=-(-len(matching) // QUESTIONS_PER_PAGE) or 1,
         q=q,
         only=only,
         filters=FILTERS,
         new=compared.new,
-        warnings=warnings(answers),
+        warnings=compute_answer_statistics(answers),
         warning=compared.warning,
-        learned=_learned(answers.facts.get("leaning")),
-        same=sum(_is_same(question) for question in answers.asked),
-        cost=_cost(source, answers, person.language),
-        about_facts=compared.about_facts,
+        learned=_classify_learning(answers.facts.get("leaning")),
+        same=sum(_answers_are_equal(question) for question in answers.asked),
+        cost=_describe_forgetting(source, answers, person.language),
+        about_facts=compared.hallucination_summary,
         **common,
     )
 
 
-def _contains_words(question: Asked, words: Sequence[str]) -> bool:
+def _contains_words(question: QuestionRow, words: Sequence[str]) -> bool:
     """Return whether every case-folded word occurs in the question or in one of its answers."""
-    return all(word in "\n".join((question.question, *texts_of(question))).casefold() for word in words)
+    return all(word in "\n".join((question.question, *answer_texts(question))).casefold() for word in words)
 
 
-def comparison(engine: Engine, runs: Path, run: str) -> Comparison | None:
+def load_comparison(engine: Engine, runs: Path, run: str) -> RunComparison | None:
     """Load the comparison of a run, or return None if its two models have not finished answering."""
-    return _compared(engine, run, _open(runs, run))
+    return _build_comparison(engine, run, _open_run(runs, run))
 
 
-def _open(runs: Path, run: str) -> ComparedRun:
-    source, manifest = choices.run_folder(runs, run)
-    folder = choices.folder_beside(runs, run, "compared")
-    job = background.job(folder) if (folder / JOB_FILE).exists() else None
-    return ComparedRun(source, manifest.config, folder, job, _answers(folder, source))
+def _open_run(runs: Path, run: str) -> ComparedRun:
+    source, manifest = choices.require_run_with_model(runs, run)
+    folder = choices.companion_job_folder(runs, run, "compared")
+    job = background.load_job(folder) if (folder / JOB_FILE).exists() else None
+    return ComparedRun(source, manifest.config, folder, job, _load_answers(folder, source))
 
 
-def _compared(engine: Engine, run: str, opened: ComparedRun) -> Comparison | None:
+def _build_comparison(engine: Engine, run: str, opened: ComparedRun) -> RunComparison | None:
     answers = opened.found
     if opened.job is None or answers is None or not answers.finished:
         return None
-    voted = votes(engine, task_name(run), answers.models[1])
-    model_outcomes = _model_said(opened.folder)
-    new = count_new(engine, _items(answers), voted.task.id if voted else None)
-    return Comparison(answers, voted, model_outcomes, _opinions(answers, voted, model_outcomes, opened.job), new)
+    voted = load_pairwise_votes(engine, comparison_task_name(run), answers.models[1])
+    model_outcomes = _read_model_outcomes(opened.folder)
+    new = count_new_items(engine, _build_blind_items(answers), voted.task.id if voted else None)
+    return RunComparison(
+        answers, voted, model_outcomes, _collect_opinions(answers, voted, model_outcomes, opened.job), new
+    )
 
 
 @router.post("")
-async def start(request: Request, person: Starter) -> Response:
+async def start_comparison(request: Request, person: JobStarter) -> Response:
     """Start a background job in which both models answer the questions."""
     form = await request.form(max_files=1, max_fields=10)
-    fields = texts_in(form)
+    fields = text_fields(form)
     run = fields.get("run", "")
-    source, config, folder, job, answers = await run_in_threadpool(_open, request.app.state.runs, run)
+    source, config, folder, job, answers = await run_in_threadpool(_open_run, request.app.state.runs, run)
     if job is not None and job.active:
         raise UserError("the models are answering already")
     questions = await save_questions(folder, form)
@@ -327,10 +338,10 @@ async def start(request: Request, person: Starter) -> Response:
         raise UserError(
             "there is no question yet", fix="Write one on each line, or give a table with a column of questions."
         )
-    judges = await run_in_threadpool(_reward_models, request, source, config)
+    judges = await run_in_threadpool(_list_reward_models, request, source, config)
     count = fields.get("count", "")
-    if count not in map(str, QUESTIONS):
-        count = str(QUESTIONS[1])
+    if count not in map(str, QUESTION_COUNTS):
+        count = str(QUESTION_COUNTS[1])
     command = ["compare", str(source), "--output", str(folder), "--limit", count]
     command += ["--prompts", str(questions or HELD_OUT)]
     judge = fields.get("judge", "")
@@ -338,73 +349,80 @@ async def start(request: Request, person: Starter) -> Response:
         command += ["--judge", str(judges[judge] / FINAL)]
     else:
         judge = ""
-    facts = await run_in_threadpool(facts_of, request)
+    facts = await run_in_threadpool(get_project_documents, request)
     if facts:
         command += ["--facts", str(facts.path)]
     if answers is not None and answers.finished:  # keep the previous answers and the votes on them
-        await run_in_threadpool(side_by_side.write_again, folder / EARLIER, answers)
-    for old in (side_by_side.FILE, "comparison.json"):
+        await run_in_threadpool(side_by_side.copy_side_by_side, folder / EARLIER_ANSWERS_FOLDER, answers)
+    for old in (side_by_side.SIDE_BY_SIDE_FILE, "comparison.json"):
         (folder / old).unlink(missing_ok=True)
     details = {"compares": run, "judge": judge, "page": f"/compare?run={run}"}
-    background.start(folder, f"{choices.title(request.app.state.runs, run)}: before and after", [command], details)
-    note(request, person, "compared a run", {"run": run})
-    return go(f"/compare?run={run}")
+    background.start(
+        folder, f"{choices.model_title(request.app.state.runs, run)}: before and after", [command], details
+    )
+    record_event(request, person, "compared a run", {"run": run})
+    return redirect(f"/compare?run={run}")
 
 
 @router.post("/stop")
-def stop(request: Request, person: Admin, run: FormText) -> Response:
+def stop_comparison(request: Request, person: Admin, run: FormText) -> Response:
     """Stop the comparison job. The answers so far are kept."""
-    background.stop(choices.folder_beside(request.app.state.runs, run, "compared"))
-    return go(f"/compare?run={run}")
+    background.stop_job(choices.companion_job_folder(request.app.state.runs, run, "compared"))
+    return redirect(f"/compare?run={run}")
 
 
 @router.post("/people")
-def let_people_decide(
+def create_comparison_task(
     request: Request, person: Admin, run: FormText, overlap: Annotated[int, Form(ge=1, le=20)] = 1
 ) -> Response:
     """Add the questions with differing answers to a blind pairwise annotation task."""
-    answers = _open(request.app.state.runs, run).found
+    answers = _open_run(request.app.state.runs, run).found
     if answers is None or not answers.finished:
         raise HTTPException(400, "The models have not answered yet.")
-    items = _items(answers)
+    items = _build_blind_items(answers)
     if not items:
         raise UserError("both models give the same answers, so there is nothing to judge")
     random.shuffle(items)
-    is_new = all(task.name != task_name(run) for task in all_tasks(engine_of(request)))
-    extend(
-        engine_of(request),
-        task_name(run),
+    is_new = all(task.name != comparison_task_name(run) for task in list_tasks(get_engine(request)))
+    extend_task(
+        get_engine(request),
+        comparison_task_name(run),
         "pair",
         items,
         overlap=overlap,
         options={"comments": True} if is_new else None,
     )
-    return go(f"/compare?run={run}")
+    return redirect(f"/compare?run={run}")
 
 
-def _cost(source: Path, answers: SideBySide, language: str) -> str:
+def _describe_forgetting(source: Path, answers: SideBySide, language: str) -> str:
     """Describe the run's forgetting of general ability for the questions' language. Empty if it was not measured."""
-    from preftune.evaluation.ability import ability, concerning, cost, remedy
+    from preftune.evaluation.ability import (
+        describe_forgetting,
+        read_forgetting_result,
+        select_notable_parts,
+        suggest_forgetting_remedies,
+    )
 
-    with speaking(language):
-        measured = ability(source)
+    with use_language(language):
+        measured = read_forgetting_result(source)
         if not measured:
             return ""
-        relevant = concerning(measured, is_chinese(" ".join(asked.question for asked in answers.asked)))
+        relevant = select_notable_parts(measured, is_chinese(" ".join(asked.question for asked in answers.asked)))
         if not relevant:
             return ""
-        return f"{cost(relevant)} {remedy(relevant)}".strip()
+        return f"{describe_forgetting(relevant)} {suggest_forgetting_remedies(relevant)}".strip()
 
 
-def _answers(folder: Path, source: Path) -> SideBySide | None:
+def _load_answers(folder: Path, source: Path) -> SideBySide | None:
     """Load the answers, newest questions first. Previous rounds are included if the model has not changed since."""
-    latest = side_by_side.read(folder)
-    earlier_file = folder / EARLIER / side_by_side.FILE
+    latest = side_by_side.read_side_by_side(folder)
+    earlier_file = folder / EARLIER_ANSWERS_FOLDER / side_by_side.SIDE_BY_SIDE_FILE
     if latest is None or not latest.finished or not earlier_file.is_file():
         return latest
     if earlier_file.stat().st_mtime < (source / FINAL / "config.json").stat().st_mtime:
         return latest
-    before = side_by_side.read(folder / EARLIER)
+    before = side_by_side.read_side_by_side(folder / EARLIER_ANSWERS_FOLDER)
     if before is None or before.models != latest.models:
         return latest
     invented = {**before.facts.get("invented", {}), **latest.facts.get("invented", {})}
@@ -417,7 +435,7 @@ def _answers(folder: Path, source: Path) -> SideBySide | None:
 
 def _count_held_out_prompts(runs: Path, run: str) -> int:
     """Return the number of questions in a run's last evaluation; 0 if it had none."""
-    run_entry = entry(runs, run)
+    run_entry = find_run_entry(runs, run)
     by_prompt = run_entry.folder / HELD_OUT_FILE
     if by_prompt.is_file():  # several records can share a prompt
         return len(json.loads(by_prompt.read_bytes())["loss_shares"])
@@ -428,21 +446,21 @@ def _all_asked(answers: SideBySide | None) -> bool:
     """Return whether the models have answered every held-out question."""
     if answers is None or not answers.finished:
         return False
-    return bool(answers.facts.get("held_out")) and len(answers.asked) not in QUESTIONS
+    return bool(answers.facts.get("held_out")) and len(answers.asked) not in QUESTION_COUNTS
 
 
-def _needed(compared: Comparison | None) -> int:
+def _count_questions_needed(compared: RunComparison | None) -> int:
     """Estimate how many more questions would show which model is better. Returns 0 if that is unknown."""
     if compared is None or compared.verdict is None:
         return 0
     return compared.verdict.verdict.needed or 0
 
 
-def _items(answers: SideBySide) -> list[Item]:
+def _build_blind_items(answers: SideBySide) -> list[Item]:
     """Build a blind pairwise item for each question that the models answer differently."""
     items = []
     for question in answers.asked:
-        if _is_same(question):
+        if _answers_are_equal(question):
             continue
         responses = [answer for answer in question.answers if answer is not None]
         texts = [answer.text or NO_ANSWER for answer in responses]
@@ -454,31 +472,31 @@ def _items(answers: SideBySide) -> list[Item]:
     return items
 
 
-def task_name(run: str) -> str:
+def comparison_task_name(run: str) -> str:
     """Return the name of the annotation task that compares a run's answers."""
     return f"Which answer is better? ({run})"
 
 
-def _is_same(question: Asked) -> bool:
-    old, new = texts_of(question)
+def _answers_are_equal(question: QuestionRow) -> bool:
+    old, new = answer_texts(question)
     return old.strip() == new.strip()
 
 
-def _reward_models(request: Request, source: Path, config: Mapping[str, Any]) -> dict[str, Path]:
+def _list_reward_models(request: Request, source: Path, config: Mapping[str, Any]) -> dict[str, Path]:
     """Return the reward models trained on this project's annotations.
 
     A reward model that was used to train the run is excluded, because the run has learned its errors.
     """
-    project = project_id(engine_of(request))
-    used_in_training = set(sources(config))
+    project = get_project_id(get_engine(request))
+    used_in_training = set(find_source_runs(config))
     folders = {}
-    for model in choices.trained(request.app.state.runs, "scores").values():
+    for model in choices.list_trained_models(request.app.state.runs, "scores").values():
         if model.folder.resolve() not in used_in_training and model.run and project in model.run.judgements:
             folders[model.name] = model.folder
     return folders
 
 
-def _model_said(folder: Path) -> dict[str, float]:
+def _read_model_outcomes(folder: Path) -> dict[str, float]:
     """Read the reward model's outcome for each question, where 1 means that the new answer is better."""
     file = folder / "comparison.json"
     if not file.exists():
@@ -490,15 +508,15 @@ def _model_said(folder: Path) -> dict[str, float]:
     }
 
 
-def _opinions(
-    answers: SideBySide, voted: Votes | None, model_outcomes: Mapping[str, float], job: BackgroundJob
+def _collect_opinions(
+    answers: SideBySide, voted: PairwiseVotes | None, model_outcomes: Mapping[str, float], job: BackgroundJob
 ) -> list[Opinion]:
     """Return the opinions of the annotators and of the reward model, most trusted first."""
     length_gaps = {}
     for question in answers.asked:
-        old, new = texts_of(question)
+        old, new = answer_texts(question)
         length_gaps[question.id] = len(new) - len(old)
-    differing = {question.id for question in answers.asked if not _is_same(question)}
+    differing = {question.id for question in answers.asked if not _answers_are_equal(question)}
     by_people: list[tuple[float, str]] = []
     both_bad = 0
     if voted:
@@ -507,18 +525,18 @@ def _opinions(
                 by_people += [(outcome, record) for outcome in question_votes]
         both_bad = sum(count for record, count in voted.both_bad.items() if record in length_gaps)
     by_model = [(outcome, record) for record, outcome in model_outcomes.items() if record in differing]
-    raters = (("people", by_people, both_bad, True), ("model", by_model, 0, _knows_people(job)))
+    raters = (("people", by_people, both_bad, True), ("model", by_model, 0, _beats_chance(job)))
     opinions = []
     for rater, preferences, bad, trusted in raters:
         if preferences:
             outcomes, records = zip(*preferences, strict=True)
             better, tied, worse = (outcomes.count(value) for value in (1, 0.5, 0))
-            result = verdict(outcomes, [length_gaps[record] for record in records], records)
+            result = decide_verdict(outcomes, [length_gaps[record] for record in records], records)
             opinions.append(Opinion(rater, result, better, tied - bad, worse, bad, trusted))
     return opinions
 
 
-def _learned(leaning: Mapping[str, Any] | None) -> str:
+def _classify_learning(leaning: Mapping[str, Any] | None) -> str:
     """Classify what the held-out annotations show. They say nothing about the model's generated answers.
 
     Returns `more` if the model learned the preferences, `length` if it may have learned only length, `nothing` if no
@@ -533,7 +551,7 @@ def _learned(leaning: Mapping[str, Any] | None) -> str:
     return "length"
 
 
-def _knows_people(job: BackgroundJob) -> bool:
+def _beats_chance(job: BackgroundJob) -> bool:
     """Return whether the lower confidence bound of the reward model's held-out accuracy is above chance."""
     file = job.folder.parent / str(job.details.get("judge")) / METRICS_FILE
     if not file.exists():
@@ -542,7 +560,7 @@ def _knows_people(job: BackgroundJob) -> bool:
     return bool(rows) and float(rows[-1]["accuracy_low"] or 0) > 0.5
 
 
-def texts_of(one: Asked) -> tuple[str, str]:
+def answer_texts(one: QuestionRow) -> tuple[str, str]:
     """Return the answers to a question from before and after training."""
     old, new = (response.answer if response else "" for response in one.answers)
     return old, new
@@ -557,16 +575,16 @@ def _mean(values: Sequence[float]) -> float:
     return sum(values) / max(1, len(values))
 
 
-def warnings(found: SideBySide) -> list[tuple[str, float, float]]:
+def compute_answer_statistics(found: SideBySide) -> list[tuple[str, float, float]]:
     """Compute statistics that can bias a judge, such as length, as (name, mean before, mean after)."""
-    from preftune.evaluation.texts import opening, repetition
-    from preftune.text import length
+    from preftune.evaluation.texts import most_common_first_word, repetition_rate
+    from preftune.text import count_words
 
     before = _responses_of_model(found, 0)
     after = _responses_of_model(found, 1)
     metrics: Sequence[tuple[str, Any]] = (
-        ("Words in an answer", lambda response: length(response.answer)),
-        ("Repeated text", lambda response: repetition(response.answer)),
+        ("Words in an answer", lambda response: count_words(response.answer)),
+        ("Repeated text", lambda response: repetition_rate(response.answer)),
         ("Cut answers", lambda response: response.cut),
         ("Empty answers", lambda response: not response.answer),
     )
@@ -576,8 +594,8 @@ def warnings(found: SideBySide) -> list[tuple[str, float, float]]:
         new = _mean([float(metric(response)) for response in after])
         rows.append((name, old, new))
     if after:
-        old = opening([response.text for response in before])[1] / max(1, len(before))
-        new = opening([response.text for response in after])[1] / max(1, len(after))
+        old = most_common_first_word([response.text for response in before])[1] / max(1, len(before))
+        new = most_common_first_word([response.text for response in after])[1] / max(1, len(after))
         rows.append(("Answers with the same first word", old, new))
     hallucinations = list(found.facts.get("invented", {}).values())
     if hallucinations:
@@ -587,8 +605,8 @@ def warnings(found: SideBySide) -> list[tuple[str, float, float]]:
     return rows
 
 
-def broken(found: SideBySide) -> int:
+def count_degenerate_answers(found: SideBySide) -> int:
     """Count the new model's answers that are empty or repeat themselves."""
     from preftune.evaluation import texts
 
-    return texts.broken([response.text for response in _responses_of_model(found, 1)])
+    return texts.count_degenerate([response.text for response in _responses_of_model(found, 1)])

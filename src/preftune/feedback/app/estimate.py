@@ -21,14 +21,14 @@ from typing import Any
 from preftune.data import formats
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.language import from_json
-from preftune.runs.progress import TOLD, told
-from preftune.training.suggested import Needs
+from preftune.language import message_from_json
+from preftune.runs.progress import EVENTS_FILE_VARIABLE, read_events
+from preftune.training.suggested import ModelRequirements
 
 GIB = 2**30
-WITH_EVALUATIONS = 1.25
+EVALUATION_OVERHEAD = 1.25
 """Total time including evaluations, as a multiple of the time for the training steps."""
-BUSY = 3
+BUSY_SLOWDOWN = 3
 """How many times longer a step takes on a computer that is also doing other work."""
 
 
@@ -50,7 +50,7 @@ class RunEstimate:
     """Whether an estimate is available only after the first steps, as for diffusion models."""
 
 
-class Estimates:
+class EstimateCache:
     """Compute estimates in subprocesses, one at a time, and cache them by command."""
 
     def __init__(self) -> None:
@@ -69,15 +69,15 @@ class Estimates:
         output = self._poll_output(key, words, records)
         if output is None:
             return RunEstimate(pending=True)
-        return _read(output)
+        return _read_estimate(output)
 
-    def models(self) -> list[Needs] | None:
+    def models(self) -> list[ModelRequirements] | None:
         """Return what a typical run of each suggested model needs: None while pending, empty if measuring failed."""
         output = self._poll_output("models", ["models", "language=en", "--json"], ())
         if output is None:
             return None
         rows = _find_json_line(output, "[{") or []
-        return [Needs(row["name"], row["seconds"], row["memory"], row["available"]) for row in rows]
+        return [ModelRequirements(row["name"], row["seconds"], row["memory"], row["available"]) for row in rows]
 
     def _poll_output(self, key: str, words: Sequence[str], records: Sequence[Example]) -> Path | None:
         """Return the output file of a command, or None until it has finished. Start it if nothing else is running."""
@@ -107,7 +107,7 @@ class Estimates:
             words = ["plan", *words, *files, "output=plan", "--json"]
         command = [sys.executable, "-P", "-m", "preftune", *words]
         with output.open("wb") as file:
-            environment = {**os.environ, TOLD: str(errors)}
+            environment = {**os.environ, EVENTS_FILE_VARIABLE: str(errors)}
             return subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=file, stderr=file, env=environment, start_new_session=True
             )
@@ -121,31 +121,31 @@ def _find_json_line(output: Path, prefix: str) -> Any:
     return None
 
 
-def _read(output: Path) -> RunEstimate:
+def _read_estimate(output: Path) -> RunEstimate:
     plan = _find_json_line(output, '{"machine"')
     if plan is None:
-        errors = told(output.with_suffix(".told"), "error")
+        errors = read_events(output.with_suffix(".told"), "error")
         if errors:
-            return RunEstimate(problem=from_json(errors[-1]["error"]))
+            return RunEstimate(problem=message_from_json(errors[-1]["error"]))
         return RunEstimate(problem="There is no estimate.")
     change = " ".join(f"{name}={value}" for name, value in (plan["change"] or {}).items())
     minutes = None
     if plan["steps"] is not None:
-        minutes = _minutes(plan["steps"] * plan["seconds"])
+        minutes = _minutes_range(plan["steps"] * plan["seconds"])
     return RunEstimate(False, minutes, plan["needed"] / GIB, plan["available"] / GIB, plan["fits"], change)
 
 
-def _minutes(seconds: float) -> tuple[int, int]:
-    training = WITH_EVALUATIONS * seconds / 60
-    return round(1 + training), round(2 + BUSY * training)  # plus loading, the report and sample answers
+def _minutes_range(seconds: float) -> tuple[int, int]:
+    training = EVALUATION_OVERHEAD * seconds / 60
+    return round(1 + training), round(2 + BUSY_SLOWDOWN * training)  # plus loading, the report and sample answers
 
 
-def ordinary(needs: Needs, share: float) -> RunEstimate:
+def scale_typical_estimate(needs: ModelRequirements, share: float) -> RunEstimate:
     """Return the estimate for a run with `share` times as many words as the typical run in `needs`."""
     fits = needs.memory <= needs.available
-    return RunEstimate(False, _minutes(share * needs.seconds), needs.memory / GIB, needs.available / GIB, fits)
+    return RunEstimate(False, _minutes_range(share * needs.seconds), needs.memory / GIB, needs.available / GIB, fits)
 
 
-def refused(error: UserError) -> RunEstimate:
+def estimate_for_error(error: UserError) -> RunEstimate:
     """Return an empty estimate that reports invalid settings."""
     return RunEstimate(problem=error.message)

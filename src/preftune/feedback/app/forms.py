@@ -11,7 +11,7 @@ from preftune.data import formats
 from preftune.errors import UserError
 
 
-def texts_in(form: FormData) -> dict[str, str]:
+def text_fields(form: FormData) -> dict[str, str]:
     """Return the fields of a form that are not files."""
     return {name: value for name, value in form.items() if isinstance(value, str)}
 
@@ -22,7 +22,7 @@ async def save_questions(folder: Path, form: FormData) -> Path | None:
     Raises UserError if the table cannot be read.
     """
     table = form.get("table")
-    pasted = texts_in(form).get("questions", "")
+    pasted = text_fields(form).get("questions", "")
     if isinstance(table, UploadFile) and table.filename:
         name = "questions" + "".join(Path(table.filename).suffixes[-2:])[:20].lower()
         content = await table.read()

@@ -13,9 +13,9 @@ from functools import lru_cache
 from html import escape, unescape
 from typing import Any
 
-_CHILDREN = {"mfrac": 2, "msub": 2, "msup": 2, "msubsup": 3, "munder": 2, "mover": 2, "munderover": 3, "mroot": 2}
-_TAGS = {
-    *_CHILDREN,
+_CHILD_COUNTS = {"mfrac": 2, "msub": 2, "msup": 2, "msubsup": 3, "munder": 2, "mover": 2, "munderover": 3, "mroot": 2}
+_ALLOWED_TAGS = {
+    *_CHILD_COUNTS,
     "mrow",
     "mi",
     "mn",
@@ -30,7 +30,7 @@ _TAGS = {
     "menclose",
     "mpadded",
 }
-_ATTRIBUTES = {
+_ALLOWED_ATTRIBUTES = {
     "stretchy",
     "fence",
     "form",
@@ -44,14 +44,14 @@ _ATTRIBUTES = {
 }
 _DELIMITERS = re.compile(r"\\\((.*)\\\)|\\\[(.*)\\\]|\$\$(.*)\$\$|\$(.*)\$|(\\begin.*)", re.DOTALL)
 _ALIGNED = re.compile(r"\\(begin|end)\{(?:aligned|align|split|gathered|gather|equation)\*?\}")
-_NO_LETTERS = re.compile(r"\\(?:begin|end)\{\w+\*?\}(?:\{[lcr|\s]+\})?|\\\\\[[^]]*\]|\\[A-Za-z]+")
+_LATEX_MARKUP = re.compile(r"\\(?:begin|end)\{\w+\*?\}(?:\{[lcr|\s]+\})?|\\\\\[[^]]*\]|\\[A-Za-z]+")
 """Environments with their column specifications, line spacing and commands. Their letters are not rendered."""
 _PROSE = re.compile(r"[^\W\d_]{3,}[,;.]?\s+[^\W\d_]{2,}|\d\s+[^\W\d_]{3,}")
 """Words between two prices: "$20, she paid 30$" is not a formula."""
 
 
 @lru_cache(maxsize=4096)
-def drawn(text: str) -> str | None:
+def latex_to_mathml(text: str) -> str | None:
     """Convert a formula, including its delimiters, to MathML. Returns None if anything would be lost."""
     match = _DELIMITERS.fullmatch(text)
     if match is None:
@@ -59,7 +59,7 @@ def drawn(text: str) -> str | None:
     formula = next(part for part in match.groups() if part is not None)
     words = re.sub(r"\\(?:text\w*|mathrm|operatorname\*?|mbox)\s*\{[^{}]*\}", "", formula)
     in_single_dollars = match[4] is not None
-    if re.search(r"(?<!\\)%", formula) or (in_single_dollars and _PROSE.search(_NO_LETTERS.sub(" ", words))):
+    if re.search(r"(?<!\\)%", formula) or (in_single_dollars and _PROSE.search(_LATEX_MARKUP.sub(" ", words))):
         return None
     try:
         from latex2mathml.converter import convert_to_element
@@ -67,10 +67,12 @@ def drawn(text: str) -> str | None:
         return None
     plain = re.sub(r"\\\\\s*\[[^]]*\]", r"\\\\", _ALIGNED.sub(r"\\\1{align*}", formula))
     try:
-        content = "".join(map(_written, convert_to_element(plain)))
+        content = "".join(map(_serialize_element, convert_to_element(plain)))
     except Exception:  # the input is arbitrary model output, and the converter raises many kinds of errors
         return None
-    missing = _letters(_NO_LETTERS.sub(" ", formula)) - _letters(unescape(re.sub("<[^>]*>", "", content)))
+    missing = _count_alphanumerics(_LATEX_MARKUP.sub(" ", formula)) - _count_alphanumerics(
+        unescape(re.sub("<[^>]*>", "", content))
+    )
     if missing:
         return None
     is_inline = match[1] is not None or in_single_dollars
@@ -78,22 +80,26 @@ def drawn(text: str) -> str | None:
     return f'<math display="{display}" title="{escape(text)}">{content}</math>'
 
 
-def _written(element: Any) -> str:
+def _serialize_element(element: Any) -> str:
     """Serialize an element with allowlisted tags and attributes. Raises ValueError for other tags and invalid LaTeX."""
     text = unescape(element.text or "")
     tag = element.tag
     is_allowed = (
-        tag in _TAGS and len(element) == _CHILDREN.get(tag, len(element)) and element.get("notation", "box") == "box"
+        tag in _ALLOWED_TAGS
+        and len(element) == _CHILD_COUNTS.get(tag, len(element))
+        and element.get("notation", "box") == "box"
     )
     if not is_allowed or text.startswith("\\") or text == "&" or "linebreak" in element.attrib:
         raise ValueError(tag)
-    attributes = "".join(f' {name}="{escape(value)}"' for name, value in element.attrib.items() if name in _ATTRIBUTES)
+    attributes = "".join(
+        f' {name}="{escape(value)}"' for name, value in element.attrib.items() if name in _ALLOWED_ATTRIBUTES
+    )
     width = element.get("width", "")
     if tag == "mspace" and re.fullmatch(r"[\d.]{1,5}em", width):
         attributes += f' width="{width}"'
-    return f"<{tag}{attributes}>{escape(text)}{''.join(map(_written, element))}</{tag}>"
+    return f"<{tag}{attributes}>{escape(text)}{''.join(map(_serialize_element, element))}</{tag}>"
 
 
-def _letters(text: str) -> Counter[str]:
+def _count_alphanumerics(text: str) -> Counter[str]:
     """Count letters and digits, treating script and blackboard letters as plain ones."""
     return Counter(letter for letter in unicodedata.normalize("NFKC", text) if letter.isalnum())

@@ -9,11 +9,11 @@ from fastapi import APIRouter, Query, Request
 from fastapi.responses import Response
 
 from preftune.feedback import stored_items
-from preftune.feedback.app.accounts import Admin, Id, Reader, engine_of, go, show
-from preftune.feedback.app.results import newest_results
-from preftune.feedback.kinds import steps_of
-from preftune.feedback.progress import task_progress
-from preftune.feedback.stored_items import State
+from preftune.feedback.app.accounts import Admin, Reader, RowId, get_engine, redirect, render_response
+from preftune.feedback.app.results import get_latest_results
+from preftune.feedback.kinds import split_steps
+from preftune.feedback.progress import get_task_progress
+from preftune.feedback.stored_items import ItemState
 
 router = APIRouter(prefix="/items")
 
@@ -26,7 +26,7 @@ def _parse_id(text: str) -> int | None:
 
 
 @router.get("")
-def listed(
+def list_items(
     request: Request,
     person: Reader,
     search: Annotated[str, Query(max_length=500)] = "",
@@ -38,16 +38,16 @@ def listed(
     page: Annotated[int, Query(ge=1, lt=10**6)] = 1,
 ) -> Response:
     """Show one page of the items that match the filters."""
-    engine = engine_of(request)
+    engine = get_engine(request)
     disputes = None
     if state == "disputed":
-        results = newest_results(request)[0]
+        results = get_latest_results(request)[0]
         if results:
             disputes = results.report.disputes
     only = None
     if better and worse:
-        only = stored_items.won(engine, better, worse)
-    count, matches = stored_items.find(
+        only = stored_items.find_items_won_by(engine, better, worse)
+    count, matches = stored_items.search_items(
         engine, search, _parse_id(task), state, _parse_id(by), disputes.items if disputes else (), page, only
     )
     chosen = {"search": search, "task": task, "state": state, "by": by, "better": better, "worse": worse}
@@ -57,18 +57,18 @@ def listed(
         return "/items?" + urlencode(filters | {"page": number})
 
     options = {
-        "task": [(row.id, row.name) for row in task_progress(engine)],
-        "state": [(name, name) for name in get_args(State)],
-        "by": stored_items.judges(engine),
+        "task": [(row.id, row.name) for row in get_task_progress(engine)],
+        "state": [(name, name) for name in get_args(ItemState)],
+        "by": stored_items.list_annotators(engine),
     }
-    return show(
+    return render_response(
         request,
         "items.html",
         person,
         items=matches,
         count=count,
         page=page,
-        last=-(-count // stored_items.PAGE),
+        last=-(-count // stored_items.PAGE_SIZE),
         link=page_url,
         chosen=chosen,
         options=options,
@@ -76,19 +76,21 @@ def listed(
 
 
 @router.get("/{item}")
-def one(request: Request, person: Reader, item: Id) -> Response:
+def show_item(request: Request, person: Reader, item: RowId) -> Response:
     """Show an item with its responses, their models and all votes."""
-    details = stored_items.whole(engine_of(request), item)
-    steps = steps_of(details.texts[0]) if details.kind == "steps" else []
-    return show(request, "item.html", person, whole=details, steps=steps)
+    details = stored_items.load_item_details(get_engine(request), item)
+    steps = split_steps(details.texts[0]) if details.kind == "steps" else []
+    return render_response(request, "item.html", person, whole=details, steps=steps)
 
 
 @router.post("/{item}/{action}")
-def change(request: Request, person: Admin, item: Id, action: Literal["again", "delete", "restore"]) -> Response:
+def change_item(
+    request: Request, person: Admin, item: RowId, action: Literal["again", "delete", "restore"]
+) -> Response:
     """Delete an item, restore it, or request more annotations of it."""
-    engine = engine_of(request)
+    engine = get_engine(request)
     if action == "again":
-        stored_items.ask_more(engine, item, person.id)
+        stored_items.request_more_annotations(engine, item, person.id)
     else:
-        stored_items.set_removed(engine, item, action == "delete", person.id)
-    return go(f"/items/{item}")
+        stored_items.set_item_removed(engine, item, action == "delete", person.id)
+    return redirect(f"/items/{item}")

@@ -13,54 +13,63 @@ from fastapi import APIRouter, Depends, HTTPException, Query, Request
 from fastapi.responses import Response
 
 from preftune.feedback import pictures, uploads, work
-from preftune.feedback.app.accounts import Adjudicator, FormText, Id, Judge, Me, engine_of, go, show
-from preftune.feedback.app.facts import facts_of
-from preftune.feedback.app.forms import texts_in
-from preftune.feedback.app.people import completed
-from preftune.feedback.app.render import LOOKS, pages_for
-from preftune.feedback.app.told import told
-from preftune.feedback.guidelines import read_last
-from preftune.feedback.kinds import steps_of
-from preftune.feedback.known import tell
-from preftune.feedback.links import joined_by, share
+from preftune.feedback.app.accounts import (
+    Adjudicator,
+    Annotator,
+    CurrentUser,
+    FormText,
+    RowId,
+    get_engine,
+    redirect,
+    render_response,
+)
+from preftune.feedback.app.facts import get_project_documents
+from preftune.feedback.app.forms import text_fields
+from preftune.feedback.app.people import render_completion_page
+from preftune.feedback.app.render import OVERVIEW_ROLES, build_navigation
+from preftune.feedback.app.told import passages_in_prompt
+from preftune.feedback.guidelines import get_last_used_guideline
+from preftune.feedback.kinds import split_steps
+from preftune.feedback.known import add_context_to_prompt
+from preftune.feedback.links import get_person_link, get_worker_progress
 from preftune.feedback.people import Person
-from preftune.feedback.queue import Counts, judged_by
-from preftune.feedback.stored_items import PAGE, judged_items
-from preftune.feedback.work import next_dispute
+from preftune.feedback.queue import AnnotatorProgress, get_annotator_progress
+from preftune.feedback.stored_items import PAGE_SIZE, list_annotated_items
+from preftune.feedback.work import assign_next_dispute
 
 router = APIRouter()
 
 
-async def _fields(request: Request) -> dict[str, str]:
-    return texts_in(await request.form())
+async def _read_form_fields(request: Request) -> dict[str, str]:
+    return text_fields(await request.form())
 
 
-def _item(
+def _render_item(
     request: Request,
     person: Person,
-    item: work.Work | None,
+    item: work.AssignedItem | None,
     saved: bool,
     *,
     waiting: int | None = None,
     prefetch: bool = False,
 ) -> Response:
     """Render an item. With `prefetch`, the page's script preloads the next one. `waiting` is the number of disputes."""
-    engine = engine_of(request)
-    counts = judged_by(engine, person.id)
+    engine = get_engine(request)
+    counts = get_annotator_progress(engine, person.id)
     if waiting is not None:
-        counts = Counts(counts.done, waiting)
-    quota = share(engine, person.id)
+        counts = AnnotatorProgress(counts.done, waiting)
+    quota = get_worker_progress(engine, person.id)
     if quota is not None and quota.wanted is not None:
         counts = replace(counts, done=quota.done, left=min(counts.left, max(0, quota.wanted - quota.done)))
     if item is None:
-        return show(request, "done.html", person, counts=counts, saved=saved)
-    steps = steps_of(item.texts[0]) if item.kind == "steps" else []
+        return render_response(request, "done.html", person, counts=counts, saved=saved)
+    steps = split_steps(item.texts[0]) if item.kind == "steps" else []
     draft = hashlib.sha256(json.dumps([item.assignment, item.prompt, item.texts, item.value]).encode()).hexdigest()[:16]
-    if told(item.prompt):
-        facts = facts_of(request)
+    if passages_in_prompt(item.prompt):
+        facts = get_project_documents(request)
         if facts:  # retrieve again, because a document may have been corrected since
-            item = replace(item, prompt=tell(item.prompt, facts))
-    read = read_last(engine, person.id, item.version) if item.guideline else None
+            item = replace(item, prompt=add_context_to_prompt(item.prompt, facts))
+    read = get_last_used_guideline(engine, person.id, item.version) if item.guideline else None
     values = {
         "decides": waiting is not None,
         "read": read,
@@ -74,65 +83,69 @@ def _item(
     after = ""
     if prefetch and quota is None:
         after = f"/judge/after/{item.assignment}"
-    return show(request, "judge.html", person, after=after, fresh=int(0.9 * work.AHEAD), **values)
+    return render_response(
+        request, "judge.html", person, after=after, fresh=int(0.9 * work.PREFETCH_LEASE_SECONDS), **values
+    )
 
 
 @router.get("/")
-def begin(request: Request, person: Me) -> Response:
+def show_home(request: Request, person: CurrentUser) -> Response:
     """Show annotators their next item. Redirect project leads to the overview, without assigning them an item."""
-    if person.role in LOOKS:
-        return go(next(address for address, _, _ in pages_for(request, person) if address in ("/project", "/admin")))
-    return next_item(request, person)
+    if person.role in OVERVIEW_ROLES:
+        return redirect(
+            next(address for address, _, _ in build_navigation(request, person) if address in ("/project", "/admin"))
+        )
+    return show_next_item(request, person)
 
 
 @router.get("/pictures/{name}.webp")
-def picture(request: Request, person: Me, name: str) -> Response:
+def get_image(request: Request, person: CurrentUser, name: str) -> Response:
     """Serve an image of an item or of a pending upload. Names are content hashes, so browsers may cache it forever."""
-    engine = engine_of(request)
-    content = pictures.content_of(engine, name) or uploads.picture(engine, name)
+    engine = get_engine(request)
+    content = pictures.load_image(engine, name) or uploads.load_pending_image(engine, name)
     if content is None:
         raise HTTPException(404)
     return Response(content, media_type="image/webp", headers={"Cache-Control": "private, max-age=31536000, immutable"})
 
 
 @router.get("/judge")
-def next_item(request: Request, person: Judge, saved: bool = False) -> Response:
+def show_next_item(request: Request, person: Annotator, saved: bool = False) -> Response:
     """Show the next item to annotate."""
     if person.role == "adjudicator":
-        return next_disputed(request, person, saved)
-    code_page = completed(request, person)
+        return show_next_dispute(request, person, saved)
+    code_page = render_completion_page(request, person)
     if code_page is not None:
         return code_page
-    item = work.next_work(engine_of(request), person.id, request.app.state.secret)
+    item = work.assign_next_item(get_engine(request), person.id, request.app.state.secret)
     if item is None:
-        code_page = completed(request, person, nothing_left=True)
-    return code_page or _item(request, person, item, saved, prefetch=True)
+        code_page = render_completion_page(request, person, nothing_left=True)
+    return code_page or _render_item(request, person, item, saved, prefetch=True)
 
 
 @router.get("/judge/after/{assignment}")
-def item_after(request: Request, person: Judge, assignment: Id) -> Response:
+def prefetch_item(request: Request, person: Annotator, assignment: RowId) -> Response:
     """Return the item after the current one, for the page's script to preload."""
-    item = work.next_work(engine_of(request), person.id, request.app.state.secret, after=assignment)
-    return _item(request, person, item, saved=False, prefetch=True)
+    item = work.assign_next_item(get_engine(request), person.id, request.app.state.secret, after=assignment)
+    return _render_item(request, person, item, saved=False, prefetch=True)
 
 
 @router.get("/disputes")
-def next_disputed(request: Request, person: Adjudicator, saved: bool = False) -> Response:
+def show_next_dispute(request: Request, person: Adjudicator, saved: bool = False) -> Response:
     """Show the next item on which annotators disagree."""
-    item, waiting = next_dispute(engine_of(request), person.id, request.app.state.secret)
-    return _item(request, person, item, saved, waiting=waiting)
+    item, waiting = assign_next_dispute(get_engine(request), person.id, request.app.state.secret)
+    return _render_item(request, person, item, saved, waiting=waiting)
 
 
 @router.get("/mine")
-def mine(
-    request: Request, person: Judge, search: str = "", page: Annotated[int, Query(ge=1, lt=2**31)] = 1
+def list_my_annotations(
+    request: Request, person: Annotator, search: str = "", page: Annotated[int, Query(ge=1, lt=2**31)] = 1
 ) -> Response:
     """List the items that the user has annotated."""
-    engine = engine_of(request)
+    engine = get_engine(request)
     search = search.strip()[:200]
-    judged, total = judged_items(engine, person.id, search, page)
-    pages = max(1, -(-total // PAGE))
-    return show(
+    judged, total = list_annotated_items(engine, person.id, search, page)
+    pages = max(1, -(-total // PAGE_SIZE))
+    return render_response(
         request,
         "mine.html",
         person,
@@ -141,19 +154,21 @@ def mine(
         search=search,
         page=page,
         last=pages,
-        counts=judged_by(engine, person.id),
+        counts=get_annotator_progress(engine, person.id),
     )
 
 
 @router.get("/mine/{assignment}")
-def again(request: Request, person: Judge, assignment: Id) -> Response:
+def reopen_assignment(request: Request, person: Annotator, assignment: RowId) -> Response:
     """Show one of the user's assignments, to annotate it or to change the annotation."""
-    return _item(request, person, work.open_again(engine_of(request), person.id, assignment), saved=False)
+    return _render_item(
+        request, person, work.reopen_assignment(get_engine(request), person.id, assignment), saved=False
+    )
 
 
 @router.post("/judge/{assignment}")
-def judge(
-    request: Request, person: Judge, assignment: Id, form: Annotated[dict[str, str], Depends(_fields)]
+def submit_annotation(
+    request: Request, person: Annotator, assignment: RowId, form: Annotated[dict[str, str], Depends(_read_form_fields)]
 ) -> Response:
     """Record an annotation.
 
@@ -165,46 +180,48 @@ def judge(
     if seconds.replace(".", "", 1).isdigit() and seconds.isascii():
         duration = min(float(seconds), 86400.0)
     key = f"{assignment}-{form.get('key') or secrets.token_urlsafe(12)}"[:100]
-    engine = engine_of(request)
+    engine = get_engine(request)
     shown = form.get("shown")
-    if shown is not None and person.role != "adjudicator" and joined_by(engine, person.id) is None:
+    if shown is not None and person.role != "adjudicator" and get_person_link(engine, person.id) is None:
         ahead = int(shown) if re.fullmatch("[1-9][0-9]{0,8}", shown) else None
-        state, item = work.judge_and_go_on(
+        state, item = work.submit_and_assign_next(
             engine, person.id, request.app.state.secret, assignment, form, key, duration, ahead
         )
-        if state not in (work.LIVE, work.VERDICT):
-            return _item(request, person, item, saved=True, prefetch=True)
+        if state not in (work.LIVE_STATE, work.VERDICT):
+            return _render_item(request, person, item, saved=True, prefetch=True)
     else:
-        state = work.judge(engine, person.id, assignment, form, key, duration)
-    if state == work.LIVE and len(request.app.state.speakers) > 1:
-        return go(f"/chat?after={assignment}")
+        state = work.submit_annotation(engine, person.id, assignment, form, key, duration)
+    if state == work.LIVE_STATE and len(request.app.state.speakers) > 1:
+        return redirect(f"/chat?after={assignment}")
     if shown is None:
-        return go("/disputes?saved=1" if state == work.VERDICT else "/judge?saved=1")
+        return redirect("/disputes?saved=1" if state == work.VERDICT else "/judge?saved=1")
     if state == work.VERDICT:
-        return next_disputed(request, person, True)
-    return next_item(request, person, True)
+        return show_next_dispute(request, person, True)
+    return show_next_item(request, person, True)
 
 
 @router.post("/skip/{assignment}")
-def skip(request: Request, person: Judge, assignment: Id, reason: FormText = "", report: bool = False) -> Response:
+def skip_item(
+    request: Request, person: Annotator, assignment: RowId, reason: FormText = "", report: bool = False
+) -> Response:
     """Skip an item or, with `report`, report a problem with it."""
-    work.skip(engine_of(request), person.id, assignment, reason, report)
-    return go("/judge")
+    work.skip_item(get_engine(request), person.id, assignment, reason, report)
+    return redirect("/judge")
 
 
 @router.post("/later/{assignment}")
-def later(request: Request, person: Judge, assignment: Id) -> Response:
+def postpone_item(request: Request, person: Annotator, assignment: RowId) -> Response:
     """Postpone an item until no others are left."""
-    work.put_off(engine_of(request), person.id, assignment)
-    return go("/judge")
+    work.postpone_item(get_engine(request), person.id, assignment)
+    return redirect("/judge")
 
 
 @router.post("/undo")
-def undo(request: Request, person: Judge) -> Response:
+def undo_last_action(request: Request, person: Annotator) -> Response:
     """Undo the user's last action. If it changed an annotation, show the previous version."""
-    undone = work.undo(engine_of(request), person.id)
-    if undone is not None and undone.state in work.JUDGED:
-        return go(f"/mine/{undone.assignment}")
+    undone = work.undo_last_action(get_engine(request), person.id)
+    if undone is not None and undone.state in work.ANNOTATED_STATES:
+        return redirect(f"/mine/{undone.assignment}")
     if undone is not None and undone.state == work.DISPUTED:
-        return go("/disputes")
-    return go("/judge")
+        return redirect("/disputes")
+    return redirect("/judge")

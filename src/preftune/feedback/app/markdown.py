@@ -21,13 +21,13 @@ from markdown_it.rules_inline.emphasis import tokenize
 from markdown_it.token import Token
 from markupsafe import Markup
 
-from preftune.data.tables.values import PICTURE, is_picture
-from preftune.feedback.app.formulas import drawn
+from preftune.data.tables.values import PROJECT_IMAGE, is_project_image
+from preftune.feedback.app.formulas import latex_to_mathml
 from preftune.feedback.new_items import NO_ANSWER
-from preftune.judges.completion import end_of_thoughts
+from preftune.judges.completion import find_answer_start
 from preftune.language import t
 
-_TAGS = {
+_ALLOWED_TAGS = {
     "p",
     "br",
     "hr",
@@ -56,7 +56,7 @@ _TAGS = {
     "span",
     "img",
 }
-_ATTRIBUTES = {
+_ALLOWED_ATTRIBUTES = {
     "a": {"href", "title", "class"},
     "img": {"src", "alt"},
     "li": {"value"},
@@ -66,7 +66,7 @@ _ATTRIBUTES = {
 _ENVIRONMENTS = (
     r"(?:align|aligned|array|cases|equation|gather|gathered|matrix|[bpvBV]matrix|multline|smallmatrix|split)\*?"
 )
-_AS_WRITTEN = re.compile(
+_VERBATIM = re.compile(
     rf"""
       \\\( (?:[^\\`]|\\[^()`])*+ \\\)                                            # \( ... \)
     | \\\[ (?:[^\\`]|\\[^][`])*+ \\\]                                            # \[ ... \]
@@ -79,24 +79,24 @@ _AS_WRITTEN = re.compile(
 )
 
 
-_NAMED = re.compile(rf"(?<!\()(?:{PICTURE.pattern})")
+_BARE_IMAGE_NAME = re.compile(rf"(?<!\()(?:{PROJECT_IMAGE.pattern})")
 _CODE_OR_TAG = re.compile(r"""(<code>.*?</code>|<(?:"[^"]*"|[^">])*>)""", re.DOTALL)
 
 
-def markdown(text: str) -> Markup:
+def render_markdown(text: str) -> Markup:
     """Render Markdown as safe HTML, with formulas as MathML or as source, and the project's images inline.
 
     The reasoning of a reasoning model is collapsed, because annotators judge the final answer.
     """
-    answer_start = end_of_thoughts(text)
+    answer_start = find_answer_start(text)
     if answer_start:
         reasoning = text[:answer_start].strip()
         answer = text[answer_start:].strip()
         folded = Markup('<details class="hint"><summary>{}</summary><pre>{}</pre></details>')
-        return folded.format(t("What the model thinks first"), reasoning) + markdown(answer or NO_ANSWER)
+        return folded.format(t("What the model thinks first"), reasoning) + render_markdown(answer or NO_ANSWER)
     if text == NO_ANSWER:
         text = t(text)
-    text = _NAMED.sub(r"![](\g<0>)", text)
+    text = _BARE_IMAGE_NAME.sub(r"![](\g<0>)", text)
 
     # Hide formulas and backslashes from the parser behind placeholders made of an unused private-use character.
     sign = next(sign for sign in map(chr, range(0xE000, 0xF900)) if sign not in text and quote(sign) not in text)
@@ -106,8 +106,8 @@ def markdown(text: str) -> Markup:
         verbatim.append(match[0])
         return f"{sign}{len(verbatim) - 1}{sign}"
 
-    rendered = _markdown.render(_AS_WRITTEN.sub(to_placeholder, text))
-    clean = nh3.clean(rendered, tags=_TAGS, attributes=_ATTRIBUTES, url_schemes={"http", "https"})
+    rendered = _parser.render(_VERBATIM.sub(to_placeholder, text))
+    clean = nh3.clean(rendered, tags=_ALLOWED_TAGS, attributes=_ALLOWED_ATTRIBUTES, url_schemes={"http", "https"})
 
     # Restore them: quoted in URLs, rendered in running text (even parts), and escaped in code and tags (odd parts).
     with_urls = re.sub(
@@ -115,28 +115,28 @@ def markdown(text: str) -> Markup:
     )
     placeholder = re.compile(f"{sign}(\\d+){sign}")
     parts = _CODE_OR_TAG.split(with_urls)
-    parts[::2] = [placeholder.sub(lambda match: _formula(verbatim[int(match[1])]), part) for part in parts[::2]]
+    parts[::2] = [placeholder.sub(lambda match: _render_formula(verbatim[int(match[1])]), part) for part in parts[::2]]
     parts[1::2] = [placeholder.sub(lambda match: escape(verbatim[int(match[1])]), part) for part in parts[1::2]]
     return Markup("".join(parts))
 
 
-def formulas(text: str) -> Markup:
+def render_formulas(text: str) -> Markup:
     """Escape plain text and render only its formulas."""
     parts: list[str] = []
     end = 0
-    for match in _AS_WRITTEN.finditer(text):
-        parts += [escape(text[end : match.start()]), _formula(match[0])]
+    for match in _VERBATIM.finditer(text):
+        parts += [escape(text[end : match.start()]), _render_formula(match[0])]
         end = match.end()
     return Markup("".join(parts) + escape(text[end:]))
 
 
-def _formula(text: str) -> str:
+def _render_formula(text: str) -> str:
     if len(text) <= 2:
         return escape(text, quote=False)
-    return drawn(text) or f'<span class="formula">{escape(text, quote=False)}</span>'
+    return latex_to_mathml(text) or f'<span class="formula">{escape(text, quote=False)}</span>'
 
 
-def _emphasis(state: StateInline, silent: bool) -> bool:
+def _parse_emphasis(state: StateInline, silent: bool) -> bool:
     """Parse emphasis as in CommonMark, except that `_` is literal.
 
     Emphasis also cannot open after a letter, digit or closing bracket: 5*4*3 and (a)*(b)*(c) are products.
@@ -151,7 +151,7 @@ def _emphasis(state: StateInline, silent: bool) -> bool:
     return True
 
 
-def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
+def _parse_table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     """Parse a GitHub-style table, unless a row has more cells than the header, because those would be dropped."""
 
     def count_separators(line: int) -> int:
@@ -166,19 +166,19 @@ def _table(state: StateBlock, start: int, end: int, silent: bool) -> bool:
     return table(state, start, end, silent)
 
 
-def _code(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+def _render_code_block(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
     """Render a fenced code block, with its info string (usually the language) above it."""
     info = tokens[index].info.strip()
     label = f'<span class="hint">{escape(info)}</span>\n' if info else ""
     return f"<pre>{label}<code>{escape(tokens[index].content)}</code></pre>\n"
 
 
-def _image(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+def _render_image(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
     """Render a project image inline. External images become links, so that pages load nothing from other sites."""
     token = tokens[index]
     address = str(token.attrs["src"])
     title = str(token.attrs.get("title", ""))
-    if is_picture(address):
+    if is_project_image(address):
         alt_text = escape(token.content) or t("Picture")
         return f'<a class="picture" href="/{address}"><img src="/{address}" alt="{alt_text}"></a>'
     if address.startswith(("http://", "https://")) and token.content.strip():
@@ -187,7 +187,7 @@ def _image(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
     return escape(f"![{token.content}]({token.attrs['src']}{title})")
 
 
-def _list(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+def _render_bullet_list(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
     """Open a bullet list that keeps its markers, because a line of a calculation may start with + or -."""
     name = {"+": "plus", "-": "minus"}.get(tokens[index].markup)
     if name:
@@ -195,16 +195,21 @@ def _list(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
     return "<ul>\n"
 
 
-def _entry(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
+def _render_list_item(_: Any, tokens: Sequence[Token], index: int, *__: Any) -> str:
     number = tokens[index].info
     if number:
         return f'<li value="{number}">'
     return "<li>"
 
 
-_markdown = MarkdownIt("commonmark", {"html": False, "breaks": True}).enable(["table", "strikethrough"])
-_markdown.disable(["entity", "lheading", "reference"])
-_markdown.inline.ruler.at("emphasis", _emphasis)
-_markdown.block.ruler.at("table", _table, {"alt": ["paragraph", "reference"]})
-for _name, _rule in (("fence", _code), ("image", _image), ("bullet_list_open", _list), ("list_item_open", _entry)):
-    _markdown.add_render_rule(_name, _rule)
+_parser = MarkdownIt("commonmark", {"html": False, "breaks": True}).enable(["table", "strikethrough"])
+_parser.disable(["entity", "lheading", "reference"])
+_parser.inline.ruler.at("emphasis", _parse_emphasis)
+_parser.block.ruler.at("table", _parse_table, {"alt": ["paragraph", "reference"]})
+for _name, _rule in (
+    ("fence", _render_code_block),
+    ("image", _render_image),
+    ("bullet_list_open", _render_bullet_list),
+    ("list_item_open", _render_list_item),
+):
+    _parser.add_render_rule(_name, _rule)

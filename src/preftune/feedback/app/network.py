@@ -12,16 +12,16 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from preftune.errors import UserError
-from preftune.feedback.app.below import PROJECTS, answer_below, project_in
-from preftune.feedback.database import set_setting, setting
+from preftune.feedback.app.below import PROJECTS_PREFIX, project_name_from_path, serve_under_prefix
+from preftune.feedback.database import get_setting, set_setting
 
-OPEN = "people in the network judge"
+NETWORK_ACCESS_SETTING = "people in the network judge"
 """The project setting that keeps network access on across restarts."""
-VIRTUAL = ("docker", "br-", "veth", "virbr", "vmnet", "vEthernet")
+VIRTUAL_INTERFACE_PREFIXES = ("docker", "br-", "veth", "virbr", "vmnet", "vEthernet")
 """Name prefixes of virtual interfaces, which do not lead to other machines."""
 
 
-def own_addresses() -> list[str]:
+def list_private_addresses() -> list[str]:
     """Return this machine's IPv4 addresses on local networks. Public addresses are excluded."""
     import psutil
 
@@ -29,14 +29,18 @@ def own_addresses() -> list[str]:
     private = []
     for name, bindings in psutil.net_if_addrs().items():
         for binding in bindings:
-            if binding.family == socket.AF_INET and name in active_interfaces and not name.startswith(VIRTUAL):
+            if (
+                binding.family == socket.AF_INET
+                and name in active_interfaces
+                and not name.startswith(VIRTUAL_INTERFACE_PREFIXES)
+            ):
                 address = ipaddress.ip_address(binding.address)
                 if not (address.is_global or address.is_loopback or address.is_link_local):
                     private.append(binding.address)
     return private
 
 
-class Listener:
+class NetworkListener:
     """The second server, which listens while at least one project is open to the network."""
 
     def __init__(self, port: int) -> None:
@@ -49,9 +53,9 @@ class Listener:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Dispatch a request to its project."""
-        name = project_in(scope["path"])
+        name = project_name_from_path(scope["path"])
         if name in self.open:
-            await answer_below(f"{PROJECTS}{name}" if name else "", self.open[name], scope, receive, send)
+            await serve_under_prefix(f"{PROJECTS_PREFIX}{name}" if name else "", self.open[name], scope, receive, send)
         else:
             await PlainTextResponse("This project is not open to the network.", 404)(scope, receive, send)
 
@@ -60,7 +64,7 @@ class Listener:
         import uvicorn
 
         with self._lock:
-            addresses = own_addresses()
+            addresses = list_private_addresses()
             if not addresses:
                 fix = "Connect it to your network, such as the Wi-Fi, and try again."
                 raise UserError("this computer is in no local network", where="network", fix=fix)
@@ -99,10 +103,10 @@ class Listener:
             self._running = None
 
 
-class Network:
+class NetworkAccess:
     """The switch that opens one project to annotators on the local network."""
 
-    def __init__(self, engine: Engine, app: ASGIApp, listener: Listener, *names: str) -> None:
+    def __init__(self, engine: Engine, app: ASGIApp, listener: NetworkListener, *names: str) -> None:
         self._engine = engine
         self._app = app
         self._listener = listener
@@ -111,7 +115,7 @@ class Network:
     @property
     def wanted(self) -> bool:
         """Whether the switch is on."""
-        return setting(self._engine, OPEN) == "yes"
+        return get_setting(self._engine, NETWORK_ACCESS_SETTING) == "yes"
 
     def switch(self, on: bool) -> None:
         """Turn network access on or off. Raises UserError if this machine is not on a local network."""
@@ -122,11 +126,11 @@ class Network:
                 self._listener.open.pop(name, None)
             if not self._listener.open:
                 self._listener.stop()
-        set_setting(self._engine, OPEN, "yes" if on else "no")
+        set_setting(self._engine, NETWORK_ACCESS_SETTING, "yes" if on else "no")
 
     def listen(self) -> list[str]:
         """Open the project to the network and return its base URLs."""
         addresses = self._listener.listen()
         self._listener.open |= dict.fromkeys(self._names, self._app)
-        prefix = quote(PROJECTS + self._names[0]) if self._names[0] else ""
+        prefix = quote(PROJECTS_PREFIX + self._names[0]) if self._names[0] else ""
         return [f"{address}{prefix}" for address in addresses]

@@ -10,125 +10,137 @@ from fastapi import APIRouter, Form, HTTPException, Request
 from fastapi.responses import HTMLResponse, Response
 from markupsafe import Markup
 
-from preftune.data.lineage import affected_runs
+from preftune.data.lineage import find_affected_runs
 from preftune.errors import UserError
 from preftune.feedback import links, people, person_tasks
-from preftune.feedback.app.accounts import Admin, FormText, Id, Reader, engine_of, go, note, show
-from preftune.feedback.database import newest_events, project_id
-from preftune.feedback.kinds import names_in
-from preftune.feedback.people import INVITED_DAYS, ROLES, Invitation, Person, Role, members
+from preftune.feedback.app.accounts import (
+    Admin,
+    FormText,
+    Reader,
+    RowId,
+    get_engine,
+    record_event,
+    redirect,
+    render_response,
+)
+from preftune.feedback.database import get_project_id, list_recent_events
+from preftune.feedback.kinds import split_names
+from preftune.feedback.people import INVITATION_DAYS, ROLES, Invitation, Person, Role, list_members
 
 router = APIRouter()
 Days = Annotated[int, Form(ge=1, le=366)]
 Tasks = Annotated[list[int] | None, Form()]
-EVENTS_A_PAGE = 100
-HERE = ("localhost", "127.0.0.1", "::1")
+EVENTS_PER_PAGE = 100
+LOCAL_HOSTNAMES = ("localhost", "127.0.0.1", "::1")
 """Names that reach only this computer. Any other host name means that a proxy is in front of the app."""
 
 
 @router.get("/admin/people")
 def show_people(request: Request, person: Reader) -> HTMLResponse:
     """List all accounts."""
-    return _people(request, person)
+    return _render_people(request, person)
 
 
 @router.post("/admin/people")
-def invite(
+def invite_people(
     request: Request,
     person: Admin,
     name: FormText = "",
     role: FormText = "annotator",
-    days: Days = people.INVITED_DAYS,
+    days: Days = people.INVITATION_DAYS,
     task: Tasks = None,
 ) -> HTMLResponse:
     """Invite people, with names separated by newlines or commas, and show their links once."""
-    names = list(dict.fromkeys(names_in(name)))
+    names = list(dict.fromkeys(split_names(name)))
     try:
-        invitations = people.invite_all(
-            engine_of(request), names, _role(role), person.id, of_tasks=task or (), days=days
+        invitations = people.invite_people(
+            get_engine(request), names, _parse_role(role), person.id, of_tasks=task or (), days=days
         )
     except UserError as error:  # what was typed stays in the form
-        return _people(request, person, 400, error=error, typed=name, role=role)
-    return _people(request, person, invitations=invitations, days=days)
+        return _render_people(request, person, 400, error=error, typed=name, role=role)
+    return _render_people(request, person, invitations=invitations, days=days)
 
 
 @router.post("/admin/people/network")
-def let_in(
+def set_network_access(
     request: Request, person: Admin, on: FormText, token: Annotated[list[str] | None, Form()] = None
 ) -> HTMLResponse:
     """Turn network access on or off. `token` lists the links that the page was showing, so that it shows them again."""
-    engine = engine_of(request)
+    engine = get_engine(request)
     network = request.app.state.network
     if network is None:
         raise HTTPException(404)
     invitations = []
-    for link_token in (token or ())[: people.MOST_INVITATIONS]:
-        link = links.offer(engine, link_token)
+    for link_token in (token or ())[: people.MAX_INVITATIONS]:
+        link = links.find_join_link(engine, link_token)
         if link is not None:
             invitations.append(people.Invitation(link.name, link_token))
             continue
-        invitation = people.invitation(engine, link_token)
+        invitation = people.find_invitation(engine, link_token)
         if invitation:
             invitations.append(invitation)
     try:
         network.switch(on == "yes")
         if on == "yes":
-            note(request, person, "let people in the network judge", {})
+            record_event(request, person, "let people in the network judge", {})
         else:
-            note(request, person, "let nobody in the network judge", {})
+            record_event(request, person, "let nobody in the network judge", {})
     except UserError as error:
-        return _people(request, person, 400, invitations=invitations, network=NetworkState(False, (), error))
-    return _people(request, person, invitations=invitations)
+        return _render_people(request, person, 400, invitations=invitations, network=NetworkState(False, (), error))
+    return _render_people(request, person, invitations=invitations)
 
 
 @router.get("/admin/people/{other}")
-def show_person(request: Request, person: Admin, other: Id) -> HTMLResponse:
+def show_person(request: Request, person: Admin, other: RowId) -> HTMLResponse:
     """Show the form that edits one account."""
-    engine = engine_of(request)
-    member = next((account for account in members(engine) if account.id == other), None)
+    engine = get_engine(request)
+    member = next((account for account in list_members(engine) if account.id == other), None)
     if member is None:
         raise HTTPException(404, "There is no such account.")
-    page = {"tasks": person_tasks.task_names(engine), "chosen": person_tasks.tasks_by_person(engine).get(other, set())}
-    return show(request, "person.html", person, member=member, saved="saved" in request.query_params, **page)
+    page = {
+        "tasks": person_tasks.get_task_names(engine),
+        "chosen": person_tasks.get_task_restrictions(engine).get(other, set()),
+    }
+    return render_response(request, "person.html", person, member=member, saved="saved" in request.query_params, **page)
 
 
 @router.post("/admin/people/{other}/invite")
-def invite_again(request: Request, person: Admin, other: Id) -> HTMLResponse:
+def invite_again(request: Request, person: Admin, other: RowId) -> HTMLResponse:
     """Show a new invitation link for an existing account."""
-    invitation = people.invite_again(engine_of(request), other, person.id)
-    return _people(request, person, invitations=[invitation])
+    invitation = people.renew_invitation(get_engine(request), other, person.id)
+    return _render_people(request, person, invitations=[invitation])
 
 
 @router.post("/admin/people/{other}")
-def change(request: Request, person: Admin, other: Id, role: FormText = "", task: Tasks = None) -> Response:
+def update_person(request: Request, person: Admin, other: RowId, role: FormText = "", task: Tasks = None) -> Response:
     """Change a user's role and assigned tasks."""
-    people.set_role(engine_of(request), other, _role(role), person.id)
-    person_tasks.set_tasks(engine_of(request), other, task or (), person.id)
-    return go(f"/admin/people/{other}?saved=1")
+    people.set_role(get_engine(request), other, _parse_role(role), person.id)
+    person_tasks.set_person_tasks(get_engine(request), other, task or (), person.id)
+    return redirect(f"/admin/people/{other}?saved=1")
 
 
 @router.post("/admin/people/{other}/admit")
-def admit(request: Request, person: Admin, other: Id, task: Annotated[int, Form()]) -> Response:
+def admit_person(request: Request, person: Admin, other: RowId, task: Annotated[int, Form()]) -> Response:
     """Let an annotator continue although they failed the task's gold items."""
-    person_tasks.admit(engine_of(request), other, task, person.id)
-    return go("/admin/people")
+    person_tasks.admit_annotator(get_engine(request), other, task, person.id)
+    return redirect("/admin/people")
 
 
 @router.post("/admin/people/{other}/{action}")
-def withdraw(request: Request, person: Admin, other: Id, action: str) -> Response:
+def withdraw_or_restore(request: Request, person: Admin, other: RowId, action: str) -> Response:
     """Exclude an annotator's annotations, or include them again."""
     if action not in ("withdraw", "restore") or other == person.id:
         raise HTTPException(422, "This account cannot be changed so.")
-    people.set_disabled(engine_of(request), other, action == "withdraw", person.id)
-    return go("/admin/people")
+    people.set_account_disabled(get_engine(request), other, action == "withdraw", person.id)
+    return redirect("/admin/people")
 
 
 @router.get("/admin/log")
-def show_log(request: Request, person: Admin, before: Id | None = None) -> HTMLResponse:
+def show_log(request: Request, person: Admin, before: RowId | None = None) -> HTMLResponse:
     """Show the audit log, newest first."""
-    events = newest_events(engine_of(request), before, EVENTS_A_PAGE)
-    return show(
-        request, "log.html", person, events=events, older=events[-1].id if len(events) == EVENTS_A_PAGE else None
+    events = list_recent_events(get_engine(request), before, EVENTS_PER_PAGE)
+    return render_response(
+        request, "log.html", person, events=events, older=events[-1].id if len(events) == EVENTS_PER_PAGE else None
     )
 
 
@@ -140,10 +152,10 @@ class NetworkState(NamedTuple):
     error: UserError | None = None
 
 
-def network_state(request: Request) -> NetworkState | None:
+def get_network_state(request: Request) -> NetworkState | None:
     """Return the state of network access, or None if others can already reach the whole app."""
     network = request.app.state.network
-    if network is None or request.url.hostname not in HERE:
+    if network is None or request.url.hostname not in LOCAL_HOSTNAMES:
         return None
     if not network.wanted:
         return NetworkState(False)
@@ -163,42 +175,42 @@ class ShownLink(NamedTuple):
     code: Markup | None
 
 
-def outside(request: Request, path: str, network: NetworkState | None) -> tuple[str, bool]:
+def external_url(request: Request, path: str, network: NetworkState | None) -> tuple[str, bool]:
     """Return the URL of a page for other devices, and whether they can reach it."""
     if network is not None and network.addresses:
         return network.addresses[0] + path, True
     return str(request.base_url).rstrip("/") + path, network is None
 
 
-def shown(request: Request, invitation: Invitation, network: NetworkState | None) -> ShownLink:
+def build_invitation_link(request: Request, invitation: Invitation, network: NetworkState | None) -> ShownLink:
     """Build the link for an invitation. The second server is for annotators; other roles must use this computer."""
-    is_annotator = invitation.role in people.JUDGES
+    is_annotator = invitation.role in people.ANNOTATOR_ROLES
     if network is not None and not is_annotator:
         network = NetworkState(False)
-    address, is_reachable = outside(request, f"/join/{invitation.token}", network)
-    qr_code = code_of(address) if is_reachable else None
+    address, is_reachable = external_url(request, f"/join/{invitation.token}", network)
+    qr_code = render_qr_code(address) if is_reachable else None
     return ShownLink(invitation.name, address, invitation.token, is_annotator, qr_code)
 
 
-def code_of(address: str) -> Markup:
+def render_qr_code(address: str) -> Markup:
     """Render a URL as an inline SVG QR code."""
     return Markup(segno.make(address, micro=False).svg_inline(scale=4, light="#fff"))
 
 
-def _role(name: str) -> Role:
+def _parse_role(name: str) -> Role:
     if name not in ROLES:
         raise HTTPException(422, "There is no such role.")
     return name
 
 
-def _people(
+def _render_people(
     request: Request, person: Person, status: int = 200, *, invitations: list[Invitation] | None = None, **values: Any
 ) -> HTMLResponse:
-    engine = engine_of(request)
-    accounts = members(engine)
-    tasks = person_tasks.task_names(engine)
+    engine = get_engine(request)
+    accounts = list_members(engine)
+    tasks = person_tasks.get_task_names(engine)
     assigned_tasks = {}
-    for person_id, task_ids in person_tasks.tasks_by_person(engine).items():
+    for person_id, task_ids in person_tasks.get_task_restrictions(engine).items():
         assigned_tasks[person_id] = [tasks[task_id] for task_id in task_ids if task_id in tasks]
     page: dict[str, Any] = {
         "members": [account for account in accounts if account.link is None],
@@ -206,56 +218,58 @@ def _people(
         "only": assigned_tasks,
         "tasks": tasks,
         "affected": [],
-        "network": network_state(request),
-        "stopped": person_tasks.stopped(engine),
-        "days": people.INVITED_DAYS,
+        "network": get_network_state(request),
+        "stopped": person_tasks.list_stopped_annotators(engine),
+        "days": people.INVITATION_DAYS,
         "role": "annotator",
         "typed": "",
         "error": None,
     }
     withdrawn = [account.id for account in accounts if account.disabled]
     if withdrawn:
-        page["affected"] = affected_runs(
-            request.app.state.runs, project_id(engine), people.judgements_by(engine, *withdrawn)
+        page["affected"] = find_affected_runs(
+            request.app.state.runs, get_project_id(engine), people.get_annotation_ids_by(engine, *withdrawn)
         )
     page |= values
-    page["links"] = [shown(request, invitation, page["network"]) for invitation in invitations or ()]
-    return show(request, "people.html", person, status, **page)
+    page["links"] = [build_invitation_link(request, invitation, page["network"]) for invitation in invitations or ()]
+    return render_response(request, "people.html", person, status, **page)
 
 
 @router.get("/api")
 def show_tokens(request: Request, person: Admin) -> HTMLResponse:
     """List all API tokens."""
-    return _tokens(request, person)
+    return _render_tokens(request, person)
 
 
 @router.post("/api/tokens")
 def make_token(request: Request, person: Admin, name: FormText = "") -> HTMLResponse:
     """Create an API token and show it once."""
-    return _tokens(request, person, name=name, token=people.create_token(engine_of(request), name, person.id))
+    return _render_tokens(
+        request, person, name=name, token=people.create_api_token(get_engine(request), name, person.id)
+    )
 
 
 @router.post("/api/tokens/{token}/revoke")
-def revoke(request: Request, person: Admin, token: Id) -> Response:
+def revoke_api_token(request: Request, person: Admin, token: RowId) -> Response:
     """Revoke an API token."""
-    people.revoke_token(engine_of(request), token, person.id)
-    return go("/api")
+    people.revoke_api_token(get_engine(request), token, person.id)
+    return redirect("/api")
 
 
-def _tokens(request: Request, person: Person, **new: Any) -> HTMLResponse:
+def _render_tokens(request: Request, person: Person, **new: Any) -> HTMLResponse:
     page = {
-        "tokens": people.all_tokens(engine_of(request)),
+        "tokens": people.list_api_tokens(get_engine(request)),
         "address": str(request.base_url).rstrip("/"),
         "name": "",
         "token": "",
     }
-    return show(request, "tokens.html", person, **page | new)
+    return render_response(request, "tokens.html", person, **page | new)
 
 
 @router.get("/links")
 def show_links(request: Request, person: Admin) -> HTMLResponse:
     """List all open links and who joined through them."""
-    return _links(request, person)
+    return _render_links(request, person)
 
 
 @router.post("/links")
@@ -266,16 +280,16 @@ def make_link(
     places: FormText = "",
     wanted: FormText = "",
     code: FormText = "",
-    days: Days = INVITED_DAYS,
+    days: Days = INVITATION_DAYS,
     task: Tasks = None,
 ) -> HTMLResponse:
     """Create an open link and show it once."""
     typed = {"name": name, "places": places, "wanted": wanted, "code": code}
     try:
-        place_count = _whole(places)
-        quota = _whole(wanted) if wanted.strip() else None
-        token = links.open_link(
-            engine_of(request),
+        place_count = _parse_integer(places)
+        quota = _parse_integer(wanted) if wanted.strip() else None
+        token = links.create_join_link(
+            get_engine(request),
             name,
             person.id,
             of_tasks=task or (),
@@ -285,26 +299,26 @@ def make_link(
             wanted=quota,
         )
     except UserError as error:  # what was typed stays in the form
-        return _links(request, person, 400, typed=typed, error=error)
-    return _links(request, person, invitation=people.Invitation(name, token))
+        return _render_links(request, person, 400, typed=typed, error=error)
+    return _render_links(request, person, invitation=people.Invitation(name, token))
 
 
 @router.post("/links/{link}/{action}")
-def close_link(request: Request, person: Admin, link: Id, action: Literal["close", "open"]) -> Response:
+def close_link(request: Request, person: Admin, link: RowId, action: Literal["close", "open"]) -> Response:
     """Close an open link to new people, or reopen it."""
-    links.set_closed(engine_of(request), link, action == "close", person.id)
-    return go("/links")
+    links.set_link_closed(get_engine(request), link, action == "close", person.id)
+    return redirect("/links")
 
 
-def completed(request: Request, person: Person, nothing_left: bool = False) -> HTMLResponse | None:
+def render_completion_page(request: Request, person: Person, nothing_left: bool = False) -> HTMLResponse | None:
     """Render the completion code for a crowd worker who has met their quota. Returns None for everyone else."""
-    share = links.share(engine_of(request), person.id, nothing_left)
+    share = links.get_worker_progress(get_engine(request), person.id, nothing_left)
     if share is None or not (share.complete or nothing_left):
         return None
-    return show(request, "completed.html", person, share=share)
+    return render_response(request, "completed.html", person, share=share)
 
 
-def _whole(text: str) -> int:
+def _parse_integer(text: str) -> int:
     if not text.strip():
         raise UserError("a value is missing", where="link")
     if not (text.strip().isdigit() and text.isascii() and len(text) < 10):
@@ -312,18 +326,18 @@ def _whole(text: str) -> int:
     return int(text)
 
 
-def _links(
+def _render_links(
     request: Request, person: Person, status: int = 200, *, invitation: people.Invitation | None = None, **values: Any
 ) -> HTMLResponse:
-    engine = engine_of(request)
+    engine = get_engine(request)
     typed = {"name": "", "places": "50", "wanted": "30", "code": ""}
     page = {
-        "links": links.all_links(engine),
-        "tasks": person_tasks.task_names(engine),
+        "links": links.list_join_links(engine),
+        "tasks": person_tasks.get_task_names(engine),
         "typed": typed,
-        "days": INVITED_DAYS,
+        "days": INVITATION_DAYS,
     }
-    network = network_state(request)
+    network = get_network_state(request)
     page["network"] = network
-    page["link"] = invitation and shown(request, invitation, network)
-    return show(request, "links.html", person, status, **page | {"error": None} | values)
+    page["link"] = invitation and build_invitation_link(request, invitation, network)
+    return render_response(request, "links.html", person, status, **page | {"error": None} | values)

@@ -12,19 +12,25 @@ from fastapi import APIRouter, Request
 from fastapi.responses import Response
 
 from preftune.feedback import stored_items
-from preftune.feedback.app.accounts import Reader, engine_of, go, show
-from preftune.feedback.app.compare import QUESTIONS, Comparison, comparison, task_name
-from preftune.feedback.app.training import last_training, learned, measure_ahead
-from preftune.feedback.database import project_id
-from preftune.feedback.days import written
-from preftune.feedback.jobs.listing import Entry, entries
-from preftune.feedback.people import Person, team
-from preftune.feedback.progress import TaskProgress, expected_end, pace, seconds_left, task_progress
+from preftune.feedback.app.accounts import Reader, get_engine, redirect, render_response
+from preftune.feedback.app.compare import QUESTION_COUNTS, RunComparison, comparison_task_name, load_comparison
+from preftune.feedback.app.training import find_last_training, prefetch_estimate, training_annotation_ids
+from preftune.feedback.database import get_project_id
+from preftune.feedback.days import format_date
+from preftune.feedback.jobs.listing import RunEntry, list_run_entries
+from preftune.feedback.people import Person, count_annotators
+from preftune.feedback.progress import (
+    TaskProgress,
+    compute_pace,
+    estimate_completion,
+    estimate_seconds_left,
+    get_task_progress,
+)
 from preftune.training.figures import describe_second_half
 
 router = APIRouter(prefix="/project")
 
-WAY = {
+STEP_PAGES = {
     "data": "/begin",
     "people": "/admin/people",
     "judge": "/judge",
@@ -36,33 +42,36 @@ WAY = {
 
 
 @router.get("")
-def project(request: Request, person: Reader) -> Response:
+def show_project(request: Request, person: Reader) -> Response:
     """Show the next steps and the project's progress."""
-    engine = engine_of(request)
+    engine = get_engine(request)
     addresses: set[str] = request.app.state.addresses
-    tasks = task_progress(engine)
+    tasks = get_task_progress(engine)
     if not tasks and "/begin" in addresses and person.role == "admin":
-        return go("/begin")
-    joined, invited = team(engine)
-    state = state_of(request.app.state, tasks, joined + invited)
-    steps = {name: address for name, address in WAY.items() if address in addresses}
+        return redirect("/begin")
+    joined, invited = count_annotators(engine)
+    state = load_project_state(request.app.state, tasks, joined + invited)
+    steps = {name: address for name, address in STEP_PAGES.items() if address in addresses}
     now = datetime.now()
-    current_pace = pace(engine)
+    current_pace = compute_pace(engine)
     joined = max(joined, len(current_pace.people))
     missing = {task.id: task.needed - task.done for task in tasks}
     left = sum(missing.values())
-    remaining_seconds = seconds_left(current_pace, missing)
-    end = expected_end(current_pace.recent, left) if left else None
+    remaining_seconds = estimate_seconds_left(current_pace, missing)
+    end = estimate_completion(current_pace.recent, left) if left else None
     soonest = latest = None
     if end:
         soonest = now + timedelta(days=end.soonest)
         if end.latest is not None and end.latest < 1000:
             latest = now + timedelta(days=end.latest)
-    todo = _open_to(person, state)
+    todo = _steps_for_person(person, state)
     if todo and todo[0].page == "/train":
-        measure_ahead(request)
-    doubts = {"reported": len(stored_items.reported(engine)), "skipped": stored_items.find(engine, state="skipped")[0]}
-    return show(
+        prefetch_estimate(request)
+    doubts = {
+        "reported": len(stored_items.find_reported_items(engine)),
+        "skipped": stored_items.search_items(engine, state="skipped")[0],
+    }
+    return render_response(
         request,
         "project.html",
         person,
@@ -73,12 +82,12 @@ def project(request: Request, person: Reader) -> Response:
         steps=steps,
         left=left,
         pace=current_pace,
-        done=_done(state, joined),
+        done=_completed_steps(state, joined),
         todo=todo,
         minutes=remaining_seconds / 60,
         seconds=remaining_seconds / (left or 1),
         most=max(count for _, count in current_pace.days),
-        written=written,
+        written=format_date,
         doubts=doubts,
         second_half=describe_second_half(state.held_out),
         projects=request.app.state.projects,
@@ -87,7 +96,7 @@ def project(request: Request, person: Reader) -> Response:
     )
 
 
-def _open_to(person: Person, state: ProjectState) -> list[Step]:
+def _steps_for_person(person: Person, state: ProjectState) -> list[Step]:
     """Return the next steps, most important first. Viewers get only a link to the comparison or the results."""
     if person.role == "admin":
         return [*next_steps(state)]
@@ -97,7 +106,7 @@ def _open_to(person: Person, state: ProjectState) -> list[Step]:
     return [Step("results", "/admin", values)]
 
 
-def _done(state: ProjectState, joined: int) -> set[str]:
+def _completed_steps(state: ProjectState, joined: int) -> set[str]:
     """Return the names of the steps that the project has completed."""
     trained = state.model is not None or state.drawn is not None
     has_items = any(task.items for task in state.tasks)
@@ -113,11 +122,11 @@ def _done(state: ProjectState, joined: int) -> set[str]:
     return {name for name, done in states.items() if done}
 
 
-FIRST = 50
+MIN_QUESTIONS_FOR_FIRST_MODEL = 50
 """Annotated questions that suffice for a first model. Several votes on one question count once."""
-NEW = 16
+MIN_NEW_QUESTIONS = 16
 """New training questions that a second round needs. Of 20 annotated questions, four are held out."""
-GROWTH = 0.25
+MIN_GROWTH = 0.25
 """New annotations that a second round needs, as a fraction of those that the model was trained on."""
 
 
@@ -136,19 +145,19 @@ class ProjectState:
     tasks: Sequence[TaskProgress]
     people: int = 0
     """The number of people who have joined or are invited."""
-    running: Entry | None = None
+    running: RunEntry | None = None
     """The training run or other job in progress."""
-    broken: Entry | None = None
+    broken: RunEntry | None = None
     """The most recent job, if it failed, crashed or was stopped."""
-    model: Entry | None = None
+    model: RunEntry | None = None
     """The newest language model trained on this project's annotations."""
-    drawn: Entry | None = None
+    drawn: RunEntry | None = None
     """The newest diffusion model trained on this project's annotations."""
     new: int = 0
     """The number of questions annotated since `model` that a new model would be trained on."""
     growth: float = 0
     """Their annotations, as a fraction of those that `model` was trained on."""
-    compared: Comparison | None = None
+    compared: RunComparison | None = None
     """The before-and-after comparison of `model`."""
     held_out: Mapping[str, Any] = field(default_factory=dict)
     """The held-out metrics of the newest run on these annotations, which may be a reward model."""
@@ -168,18 +177,18 @@ class ProjectState:
     @property
     def votes(self) -> TaskProgress | None:
         """The progress of the task that compares the model's answers."""
-        name = task_name(self.model.name) if self.model else None
+        name = comparison_task_name(self.model.name) if self.model else None
         return next((task for task in self.tasks if task.name == name), None)
 
 
-def state_of(app: Any, tasks: Sequence[TaskProgress], people: int) -> ProjectState:
+def load_project_state(app: Any, tasks: Sequence[TaskProgress], people: int) -> ProjectState:
     """Load the project's current state. `app` is the FastAPI app's `state`."""
     engine = app.engine
-    project_key = project_id(engine)
-    jobs = entries(app.runs)
-    models = [job for job in jobs if job.state == "finished" and learned(job, project_key)]
-    last = last_training(engine, models, "answers")
-    last_diffusion = last_training(engine, models, "draws")
+    project_key = get_project_id(engine)
+    jobs = list_run_entries(app.runs)
+    models = [job for job in jobs if job.state == "finished" and training_annotation_ids(job, project_key)]
+    last = find_last_training(engine, models, "answers")
+    last_diffusion = find_last_training(engine, models, "draws")
     first_active = next((job for job in jobs if job.active), None)
     interrupted = None
     if jobs and jobs[0].job and jobs[0].state in ("failed", "crashed", "stopped"):
@@ -195,14 +204,14 @@ def state_of(app: Any, tasks: Sequence[TaskProgress], people: int) -> ProjectSta
     )
     if not last:
         return state
-    compared = comparison(engine, app.runs, last.model.name)
+    compared = load_comparison(engine, app.runs, last.model.name)
     return replace(state, model=last.model, new=last.new, growth=last.growth, compared=compared)
 
 
 def next_steps(now: ProjectState) -> Iterator[Step]:
     """Yield what the project lead can do, most important first. Steps that would wait for a running job are omitted."""
     judged = now.judged
-    enough = sum(task.done / task.overlap for task in now.tasks) >= FIRST
+    enough = sum(task.done / task.overlap for task in now.tasks) >= MIN_QUESTIONS_FOR_FIRST_MODEL
     if not any(task.items for task in now.tasks):
         yield Step("data", "/begin")
         return
@@ -224,12 +233,12 @@ def next_steps(now: ProjectState) -> Iterator[Step]:
     elif now.model is None and may_train and (enough or not now.left):
         yield Step("train", "/train", {"n": judged, "enough": enough})
     if now.model:
-        yield from _after_training(now, now.model, may_train)
+        yield from _steps_after_training(now, now.model, may_train)
     if not now.left:
         yield Step("results", "/admin", {"n": judged})
 
 
-def _after_training(now: ProjectState, model: Entry, may_train: bool) -> Iterator[Step]:
+def _steps_after_training(now: ProjectState, model: RunEntry, may_train: bool) -> Iterator[Step]:
     """Yield the steps after training: find out whether the model improved, then use it or train another one."""
     run = quote(model.name)
     opinion = now.compared.verdict if now.compared else None
@@ -237,7 +246,7 @@ def _after_training(now: ProjectState, model: Entry, may_train: bool) -> Iterato
         yield Step("compare", f"/compare?run={run}", {"model": model.title})
     elif now.compared.new:
         yield Step("decide", f"/compare?run={run}", {"model": model.title})
-    if may_train and now.new >= NEW and now.growth >= GROWTH:
+    if may_train and now.new >= MIN_NEW_QUESTIONS and now.growth >= MIN_GROWTH:
         yield Step("again", "/train", {"n": now.new, "model": model.title})
     if now.compared is None or now.compared.new or now.left or opinion is None:
         return
@@ -245,7 +254,7 @@ def _after_training(now: ProjectState, model: Entry, may_train: bool) -> Iterato
         yield Step("bad", f"/compare?run={run}#questions", {"model": model.title})
     elif opinion.verdict.state == "better":
         yield Step("use", f"/take?run={run}", {"model": model.title})
-    elif opinion.verdict.state == "open" and 0 < (opinion.verdict.needed or 0) <= QUESTIONS[-1]:
+    elif opinion.verdict.state == "open" and 0 < (opinion.verdict.needed or 0) <= QUESTION_COUNTS[-1]:
         yield Step("ask", f"/compare?run={run}&again=1", {"n": opinion.verdict.needed, "model": model.title})
     elif opinion.verdict.state != "equal":
         yield Step("lost", f"/compare?run={run}&only=worse#questions", {"model": model.title})

@@ -23,25 +23,41 @@ from starlette.types import Receive, Scope, Send
 
 from preftune.errors import UserError
 from preftune.feedback import known, people
-from preftune.feedback.app.accounts import COOKIE, Admin, FormText, engine_of, go, note, remember, show
-from preftune.feedback.app.below import PROJECTS, answer_below, project_in
-from preftune.feedback.app.choices import new_folder
-from preftune.feedback.app.network import Listener
-from preftune.feedback.database import FILE, exclusive, log, open_database, set_setting, setting
-from preftune.feedback.jobs.listing import entries
-from preftune.feedback.progress import task_progress
+from preftune.feedback.app.accounts import (
+    SESSION_COOKIE,
+    Admin,
+    FormText,
+    get_engine,
+    record_event,
+    redirect,
+    render_response,
+    set_session_cookie,
+)
+from preftune.feedback.app.below import PROJECTS_PREFIX, project_name_from_path, serve_under_prefix
+from preftune.feedback.app.choices import create_unique_folder
+from preftune.feedback.app.network import NetworkListener
+from preftune.feedback.database import (
+    DATABASE_FILE,
+    get_setting,
+    locked_transaction,
+    log_event,
+    open_database,
+    set_setting,
+)
+from preftune.feedback.jobs.listing import list_run_entries
+from preftune.feedback.progress import get_task_progress
 from preftune.language import t
-from preftune.runs.durable import explained
+from preftune.runs.durable import explain_io_errors
 
 router = APIRouter()
-TITLE = "title"
-MADE = "projects made here"
+TITLE_SETTING = "title"
+CREATED_PROJECTS_SETTING = "projects made here"
 """The project setting that lists the folders of the projects created from it in the browser."""
-DELETED = "deleted-projects"
+TRASH_FOLDER = "deleted-projects"
 """The folder, next to the projects, into which deleted projects are moved."""
-OWN = (FILE, known.FOLDER, "uploads", "runs")
+PROJECT_FILE_PREFIXES = (DATABASE_FILE, known.DOCUMENTS_FOLDER, "uploads", "runs")
 """Name prefixes of the files that belong in a project's folder."""
-LONGEST = 60
+MAX_TITLE_LENGTH = 60
 """Maximum length of a project's title, in characters."""
 
 
@@ -54,11 +70,11 @@ class Projects:
 
     def __init__(self, engine: Engine, make: Callable[[Engine, Path | None, str], FastAPI], port: int | None) -> None:
         file = Path(str(engine.url.database))
-        self.alone = engine.url.get_backend_name() != "sqlite" or file.name != FILE
+        self.alone = engine.url.get_backend_name() != "sqlite" or file.name != DATABASE_FILE
         """Whether this is the only project, because it is in PostgreSQL or a backup file rather than a folder."""
         folder = file.parent if file.parent.name else file.parent.resolve()
         self.local = port is not None
-        self.listener = Listener(port or 0)
+        self.listener = NetworkListener(port or 0)
         self._folder = folder.parent
         self._home = folder.name
         self._make = make
@@ -68,7 +84,7 @@ class Projects:
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Dispatch a request to its project."""
-        name = project_in(scope.get("path", ""))
+        name = project_name_from_path(scope.get("path", ""))
         try:
             if name in self._apps:
                 app = self._apps[name]
@@ -77,7 +93,7 @@ class Projects:
         except UserError as error:
             await PlainTextResponse(str(error), 404)(scope, receive, send)
             return
-        await answer_below(f"{PROJECTS}{name}" if name else "", app, scope, receive, send)
+        await serve_under_prefix(f"{PROJECTS_PREFIX}{name}" if name else "", app, scope, receive, send)
 
     @property
     def routes(self) -> list[BaseRoute]:
@@ -88,8 +104,8 @@ class Projects:
         """Return the folder names of all projects, starting with an empty name for the default project."""
         if self.alone:
             return [""]
-        created = json.loads(setting(self._engine, MADE) or "[]")
-        on_disk = (file.parent.name for file in self._folder.glob(f"*/{FILE}"))
+        created = json.loads(get_setting(self._engine, CREATED_PROJECTS_SETTING) or "[]")
+        on_disk = (file.parent.name for file in self._folder.glob(f"*/{DATABASE_FILE}"))
         served = {name for name in on_disk if self.local or name in created}
         return ["", *sorted(name for name in served - {self._home} if not name.startswith("."))]
 
@@ -115,7 +131,7 @@ class Projects:
 
     def title(self, name: str) -> str:
         """Return a project's display name."""
-        return setting(self.app(name).state.engine, TITLE) or name or self._home
+        return get_setting(self.app(name).state.engine, TITLE_SETTING) or name or self._home
 
     def headline(self, name: str) -> str:
         """Return a project's title if there are several projects, otherwise an empty string."""
@@ -123,11 +139,11 @@ class Projects:
 
     def create(self, title: str) -> str:
         """Create a project with a folder for its runs, and return its name."""
-        folder = new_folder(self._folder, title)
+        folder = create_unique_folder(self._folder, title)
         (folder / "runs").mkdir()
-        set_setting(open_database(str(folder)), TITLE, title)
-        created = json.loads(setting(self._engine, MADE) or "[]")
-        set_setting(self._engine, MADE, json.dumps([*created, folder.name]))
+        set_setting(open_database(str(folder)), TITLE_SETTING, title)
+        created = json.loads(get_setting(self._engine, CREATED_PROJECTS_SETTING) or "[]")
+        set_setting(self._engine, CREATED_PROJECTS_SETTING, json.dumps([*created, folder.name]))
         return folder.name
 
     def folder(self, name: str) -> Path:
@@ -140,10 +156,10 @@ class Projects:
         The server needs a default project, so an empty one replaces it. Raises UserError if the folder also contains
         files that do not belong to the project.
         """
-        with self._lock, explained("moving the project", self.folder(name)):
+        with self._lock, explain_io_errors("moving the project", self.folder(name)):
             folder = self.folder(name)
             old = self.app(name).state
-            active = next((job for job in entries(old.runs) if job.active), None)
+            active = next((job for job in list_run_entries(old.runs) if job.active), None)
             if active:
                 raise UserError(
                     t("{name} is still going on", name=active.title), fix="Stop it on the page Models first."
@@ -152,7 +168,9 @@ class Projects:
                 raise UserError(
                     "Preftune was started in the folder of the project", fix="Start it in another folder first."
                 )
-            foreign = [file.name for file in folder.iterdir() if not file.name.startswith((".", *OWN))]
+            foreign = [
+                file.name for file in folder.iterdir() if not file.name.startswith((".", *PROJECT_FILE_PREFIXES))
+            ]
             if foreign:
                 fix = "Move them elsewhere first."
                 raise UserError(
@@ -160,15 +178,15 @@ class Projects:
                 )
             if old.network:
                 old.network.switch(False)
-            destination = new_folder(self._folder / DELETED, str(date.today())) / folder.name
-            created = setting(self._engine, MADE) or "[]"
-            with exclusive(old.engine):  # block votes during the move
+            destination = create_unique_folder(self._folder / TRASH_FOLDER, str(date.today())) / folder.name
+            created = get_setting(self._engine, CREATED_PROJECTS_SETTING) or "[]"
+            with locked_transaction(old.engine):  # block votes during the move
                 folder.rename(destination)
             old.engine.dispose()
             del self._apps[name]
             if not name:
                 self._engine = open_database(str(folder))
-                set_setting(self._engine, MADE, created)
+                set_setting(self._engine, CREATED_PROJECTS_SETTING, created)
             return destination
 
     def others(self, engine: Engine) -> Iterator[Engine]:
@@ -182,7 +200,7 @@ class Projects:
                 yield other
 
 
-class Listed(NamedTuple):
+class ProjectListing(NamedTuple):
     """A row in the list of projects."""
 
     title: str
@@ -197,7 +215,7 @@ class Listed(NamedTuple):
     error: UserError | None = None
 
 
-def _projects(request: Request) -> Projects:
+def _require_projects(request: Request) -> Projects:
     projects: Projects | None = request.app.state.projects
     if projects is None:
         raise HTTPException(404, "This app has one project.")
@@ -205,29 +223,29 @@ def _projects(request: Request) -> Projects:
 
 
 @router.get("/projects")
-def look(request: Request, person: Admin, deleted: str = "") -> Response:
+def list_projects(request: Request, person: Admin, deleted: str = "") -> Response:
     """List the user's projects. One password signs them in to every project that has the same account."""
-    projects = _projects(request)
-    current_engine = engine_of(request)
-    original_tokens = request.cookies.get(COOKIE, "")
+    projects = _require_projects(request)
+    current_engine = get_engine(request)
+    original_tokens = request.cookies.get(SESSION_COOKIE, "")
     tokens = original_tokens
-    listings: list[Listed] = []
+    listings: list[ProjectListing] = []
     for name in projects.names():
         try:
             engine = projects.app(name).state.engine
         except UserError as error:
-            listings.append(Listed(name, error=error))
+            listings.append(ProjectListing(name, error=error))
             continue
-        if people.signed_in(engine, tokens) is None:
-            new_token = people.open_as(engine, current_engine, person.id, begin=projects.local)
+        if people.authenticate_session(engine, tokens) is None:
+            new_token = people.open_linked_session(engine, current_engine, person.id, begin=projects.local)
             if new_token:
-                tokens = people.with_session(engine, tokens, new_token)
-        user = people.signed_in(engine, tokens)
-        tasks = task_progress(engine)
+                tokens = people.update_session_cookie(engine, tokens, new_token)
+        user = people.authenticate_session(engine, tokens)
+        tasks = get_task_progress(engine)
         if user or projects.local:
-            listing = Listed(
+            listing = ProjectListing(
                 projects.title(name),
-                address(request, name),
+                project_url(request, name),
                 done=sum(task.done for task in tasks),
                 needed=sum(task.needed for task in tasks),
                 is_open=user is not None,
@@ -238,54 +256,58 @@ def look(request: Request, person: Admin, deleted: str = "") -> Response:
     state = request.app.state
     folder = projects.folder(state.name).absolute()
     runs = state.runs.absolute()
-    jobs = entries(state.runs)
-    page = show(
+    jobs = list_run_entries(state.runs)
+    page = render_response(
         request,
         "projects.html",
         person,
         projects=listings,
         here_title=projects.title(state.name),
-        longest=LONGEST,
-        tasks=task_progress(current_engine),
-        documents=len(known.documents(folder)),
+        longest=MAX_TITLE_LENGTH,
+        tasks=get_task_progress(current_engine),
+        documents=len(known.list_documents(folder)),
         models=sum(job.model is not None for job in jobs),
         active=next((job for job in jobs if job.active), None),
         runs=None if folder in runs.parents else runs,
         folder=folder,
-        aside=folder.parent / DELETED,
+        aside=folder.parent / TRASH_FOLDER,
         deleted=deleted,
         is_first=not state.name,
     )
     if tokens != original_tokens:
-        remember(request, page, tokens)
+        set_session_cookie(request, page, tokens)
     return page
 
 
 @router.post("/projects")
-def create(request: Request, person: Admin, title: FormText = "") -> Response:
+def create_project(request: Request, person: Admin, title: FormText = "") -> Response:
     """Create a project and open it."""
-    projects = _projects(request)
-    engine = engine_of(request)
-    name = projects.create(_title(title))
-    note(request, person, "began a project", {"project": title.strip()})
+    projects = _require_projects(request)
+    engine = get_engine(request)
+    name = projects.create(_validate_title(title))
+    record_event(request, person, "began a project", {"project": title.strip()})
     new_engine = projects.app(name).state.engine
-    token = people.open_as(new_engine, engine, person.id, begin=True)
-    response = go(address(request, name))
-    remember(request, response, people.with_session(new_engine, request.cookies.get(COOKIE, ""), token or ""))
+    token = people.open_linked_session(new_engine, engine, person.id, begin=True)
+    response = redirect(project_url(request, name))
+    set_session_cookie(
+        request,
+        response,
+        people.update_session_cookie(new_engine, request.cookies.get(SESSION_COOKIE, ""), token or ""),
+    )
     return response
 
 
 @router.post("/project/title")
-def rename(request: Request, person: Admin, title: FormText = "") -> Response:
+def rename_project(request: Request, person: Admin, title: FormText = "") -> Response:
     """Change the project's title. Its folder keeps its name."""
-    set_setting(engine_of(request), TITLE, _title(title))
-    return go("/projects")
+    set_setting(get_engine(request), TITLE_SETTING, _validate_title(title))
+    return redirect("/projects")
 
 
 @router.post("/project/delete")
-def delete(request: Request, person: Admin, title: FormText = "") -> Response:
+def delete_project(request: Request, person: Admin, title: FormText = "") -> Response:
     """Move the project to the trash folder. The user confirms by typing its title."""
-    projects = _projects(request)
+    projects = _require_projects(request)
     name = request.app.state.name
     known_as = projects.title(name)
     if title.split() != known_as.split():
@@ -295,24 +317,28 @@ def delete(request: Request, person: Admin, title: FormText = "") -> Response:
     moved_to = projects.delete(name)
     old_engine = open_database(str(moved_to))
     with old_engine.begin() as connection:
-        log(connection, person.id, "deleted the project", {})
+        log_event(connection, person.id, "deleted the project", {})
     query = urlencode({"deleted": f"{moved_to.parent.name}/{moved_to.name}"})
-    response = go(f"{address(request, '')}projects?{query}")
+    response = redirect(f"{project_url(request, '')}projects?{query}")
     if not name:
         new_engine = projects.app("").state.engine
-        token = people.open_as(new_engine, old_engine, person.id, begin=True)
-        remember(request, response, people.with_session(new_engine, request.cookies.get(COOKIE, ""), token or ""))
+        token = people.open_linked_session(new_engine, old_engine, person.id, begin=True)
+        set_session_cookie(
+            request,
+            response,
+            people.update_session_cookie(new_engine, request.cookies.get(SESSION_COOKIE, ""), token or ""),
+        )
     old_engine.dispose()
     return response
 
 
-def address(request: Request, name: str) -> str:
+def project_url(request: Request, name: str) -> str:
     """Return a project's root URL. It includes the host, so that the current project's prefix is not added to it."""
-    prefix = quote(PROJECTS + name) if name else ""
+    prefix = quote(PROJECTS_PREFIX + name) if name else ""
     return f"//{request.url.netloc}{prefix}/"
 
 
-def _title(text: str) -> str:
-    if not 0 < len(text.strip()) <= LONGEST:
+def _validate_title(text: str) -> str:
+    if not 0 < len(text.strip()) <= MAX_TITLE_LENGTH:
         raise UserError("a project's name has 1 to 60 characters", where="title")
     return text.strip()

@@ -18,20 +18,20 @@ from starlette.responses import Response
 from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
-from preftune.data.tables.values import is_picture
+from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
-from preftune.feedback.app.changed import changed
-from preftune.feedback.app.markdown import formulas, markdown
-from preftune.feedback.app.told import taken, told
-from preftune.feedback.demo import EXAMPLE
-from preftune.feedback.kinds import marked, passages
-from preftune.feedback.new_items import COMPARED, DRAWN
-from preftune.feedback.people import JUDGES, Person
-from preftune.feedback.work import CHAT
-from preftune.language import LANGUAGES, Message, language, plural, speaking, t
+from preftune.feedback.app.changed import highlight_new_lines
+from preftune.feedback.app.markdown import render_formulas, render_markdown
+from preftune.feedback.app.told import find_copied_phrases, passages_in_prompt
+from preftune.feedback.demo import EXAMPLE_TASK
+from preftune.feedback.kinds import format_marked_passages, format_span
+from preftune.feedback.new_items import IMAGE_COMPARISON_PREFIX, MODEL_COMPARISON_PREFIX
+from preftune.feedback.people import ANNOTATOR_ROLES, Person
+from preftune.feedback.work import CHAT_TASK
+from preftune.language import LANGUAGES, Message, current_language, plural, t, use_language
 
-HERE = Path(__file__).parent
-EARLIER = {
+APP_FOLDER = Path(__file__).parent
+DISPLAY_WORDING = {
     "added items": "added questions",
     "took items back": "took questions back",
     "brought items back": "brought questions back",
@@ -51,33 +51,36 @@ EARLIER = {
 }
 """Stored wording, mapped to the wording that pages show."""
 
-ASKED = {COMPARED: "Which answer is better? ({model})", DRAWN: "Which picture is better? ({model})"}
+TASK_TITLE_TEMPLATES = {
+    MODEL_COMPARISON_PREFIX: "Which answer is better? ({model})",
+    IMAGE_COMPARISON_PREFIX: "Which picture is better? ({model})",
+}
 """Name prefixes of the tasks that compare a run's outputs, mapped to their display titles."""
 
-STATIC = HERE / "static"
+STATIC_FOLDER = APP_FOLDER / "static"
 
 
 @cache
-def static(name: str) -> str:
+def static_url(name: str) -> str:
     """Return the URL of a static file, with a content hash for cache busting."""
-    return f"/static/{name}?{hashlib.sha256((STATIC / name).read_bytes()).hexdigest()[:12]}"
+    return f"/static/{name}?{hashlib.sha256((STATIC_FOLDER / name).read_bytes()).hexdigest()[:12]}"
 
 
-class Assets(StaticFiles):
+class StaticAssets(StaticFiles):
     """Serve the `static` folder. URLs with the current hash are cached forever; all others are revalidated."""
 
     def __init__(self) -> None:
-        super().__init__(directory=STATIC)
+        super().__init__(directory=STATIC_FOLDER)
 
     async def get_response(self, path: str, scope: Scope) -> Response:
         """Return the file, or a 304 if it has not changed."""
         response = await super().get_response(path, scope)
-        is_current = static(path).partition("?")[2] == scope["query_string"].decode("latin-1")
+        is_current = static_url(path).partition("?")[2] == scope["query_string"].decode("latin-1")
         response.headers["Cache-Control"] = "max-age=31536000, immutable" if is_current else "no-cache"
         return response
 
 
-def sentences(said: UserError | str) -> Markup:
+def format_as_sentences(said: UserError | str) -> Markup:
     """Format a message, or an error with its fix, as complete sentences. Text in backticks becomes code."""
     if isinstance(said, UserError):
         text = UserError(said.what, fix=said.fix).message
@@ -85,17 +88,17 @@ def sentences(said: UserError | str) -> Markup:
         text = t(said)
     end = ""
     if not text.endswith(tuple(".。!！?？")):
-        end = "。" if language() == "zh" else "."
+        end = "。" if current_language() == "zh" else "."
     return Markup(re.sub("`([^`]+)`", r"<code>\1</code>", f"{escape(text)}{end}"))
 
 
 @pass_context
-def titled(context: Context, name: str) -> str:
+def display_task_name(context: Context, name: str) -> str:
     """Return a task's display name. Names that the app generates are stored in English, with a run's folder name."""
-    for prefix, text in ASKED.items():
+    for prefix, text in TASK_TITLE_TEMPLATES.items():
         if name.startswith(prefix):
             return t(text, model=context["called"](name.removeprefix(prefix).removesuffix(")")))
-    if name in (EXAMPLE, CHAT):
+    if name in (EXAMPLE_TASK, CHAT_TASK):
         return t(name)
     return name
 
@@ -113,7 +116,7 @@ def _translate_output(value: Any) -> Any:
 
 
 def _translate(text: str, /, *values: Any, **fields: Any) -> str:
-    return t(EARLIER.get(text) or text, *values, **fields)
+    return t(DISPLAY_WORDING.get(text) or text, *values, **fields)
 
 
 def _escape_exactly(text: str) -> Markup:
@@ -135,7 +138,7 @@ def _with_technical_term(words: str, field: str) -> Markup:
 
 
 _environment = Environment(
-    loader=FileSystemLoader(HERE / "templates"),
+    loader=FileSystemLoader(APP_FOLDER / "templates"),
     autoescape=True,
     undefined=StrictUndefined,
     trim_blocks=True,
@@ -143,41 +146,41 @@ _environment = Environment(
     finalize=_translate_output,
 )
 _environment.globals |= {
-    "static": static,
+    "static": static_url,
     "letters": "ABCDEFGHI",
     "plural": plural,
     "t": _translate,
     "is_busy": is_busy,
     "term": _with_technical_term,
 }
-_environment.tests["picture"] = is_picture
+_environment.tests["picture"] = is_project_image
 _environment.filters |= {
-    "markdown": markdown,
-    "formulas": formulas,
-    "passages": passages,
-    "marked": marked,
-    "changed": changed,
-    "told": told,
-    "taken": taken,
-    "sentences": sentences,
-    "titled": titled,
+    "markdown": render_markdown,
+    "formulas": render_formulas,
+    "passages": format_marked_passages,
+    "marked": format_span,
+    "changed": highlight_new_lines,
+    "told": passages_in_prompt,
+    "taken": find_copied_phrases,
+    "sentences": format_as_sentences,
+    "titled": display_task_name,
     "exact": _escape_exactly,
     "day": _format_day,
     "minute": _format_minute,
 }
 
 
-def page(template: str, language: str, /, **values: Any) -> str:
+def render_template(template: str, language: str, /, **values: Any) -> str:
     """Render a template in the given language."""
     gap = " " if language == "en" else ""  # between sentences
-    with speaking(language):
+    with use_language(language):
         return _environment.get_template(template).render(gap=gap, language=language, languages=LANGUAGES, **values)
 
 
-LOOKS = ("admin", "viewer")
+OVERVIEW_ROLES = ("admin", "viewer")
 
 
-class Page(NamedTuple):
+class NavigationEntry(NamedTuple):
     """An entry in the navigation bar."""
 
     address: str
@@ -187,29 +190,29 @@ class Page(NamedTuple):
     """Further URL prefixes that belong to this entry."""
 
 
-PAGES = (
-    Page("/project", "Project", LOOKS),
-    Page("/begin", "Data", ("admin",), ("/upload", "/facts", "/generate", "/tasks", "/items")),
-    Page("/items", "Data", ("viewer",), ("/tasks",)),
-    Page("/admin/people", "People", LOOKS, ("/links", "/api", "/admin/log")),
-    Page("/judge", "Judge", ("admin",), ("/mine", "/disputes")),
-    Page("/judge", "Judge", JUDGES, ("/disputes",)),
-    Page("/chat", "Chat", ("admin", *JUDGES)),
-    Page("/mine", "My votes", JUDGES),
-    Page("/admin", "Results", LOOKS, ("/summary",)),
-    Page("/runs", "Models", LOOKS, ("/train", "/compare", "/try", "/take")),
+NAVIGATION = (
+    NavigationEntry("/project", "Project", OVERVIEW_ROLES),
+    NavigationEntry("/begin", "Data", ("admin",), ("/upload", "/facts", "/generate", "/tasks", "/items")),
+    NavigationEntry("/items", "Data", ("viewer",), ("/tasks",)),
+    NavigationEntry("/admin/people", "People", OVERVIEW_ROLES, ("/links", "/api", "/admin/log")),
+    NavigationEntry("/judge", "Judge", ("admin",), ("/mine", "/disputes")),
+    NavigationEntry("/judge", "Judge", ANNOTATOR_ROLES, ("/disputes",)),
+    NavigationEntry("/chat", "Chat", ("admin", *ANNOTATOR_ROLES)),
+    NavigationEntry("/mine", "My votes", ANNOTATOR_ROLES),
+    NavigationEntry("/admin", "Results", OVERVIEW_ROLES, ("/summary",)),
+    NavigationEntry("/runs", "Models", OVERVIEW_ROLES, ("/train", "/compare", "/try", "/take")),
 )
 """In workflow order."""
 
 
-def pages_for(request: Request, person: Person | None) -> list[tuple[str, str, bool]]:
+def build_navigation(request: Request, person: Person | None) -> list[tuple[str, str, bool]]:
     """Return the navigation entries that the user can open, as (URL, name, whether it is the current one)."""
     if person is None:
         return []
     available = request.app.state.addresses
     if len(request.app.state.speakers) < 2:
         available = available - {"/chat"}
-    entries = [entry for entry in PAGES if person.role in entry.roles and entry.address in available]
+    entries = [entry for entry in NAVIGATION if person.role in entry.roles and entry.address in available]
     path = "/judge" if request.url.path == "/" else request.url.path
     by_prefix = {}
     for entry in entries:

@@ -10,20 +10,20 @@ from starlette.datastructures import Headers, MutableHeaders
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from preftune.feedback.uploads import LARGEST
+from preftune.feedback.uploads import MAX_UPLOAD_BYTES
 
-LARGEST_REQUEST = 2 * 2**20
-API = "/api/v1/"
+MAX_REQUEST_BYTES = 2 * 2**20
+API_PREFIX = "/api/v1/"
 """The prefix of the HTTP API. It accepts only bearer tokens and ignores cookies, so it needs no CSRF check."""
-LARGEST_API_REQUEST = 20 * 2**20
-LARGER = {
-    "/upload": LARGEST + 2**20,
-    "/facts": LARGEST + 2**20,
-    "/generate": LARGEST_API_REQUEST,
-    "/compare": LARGEST_API_REQUEST,
+MAX_API_REQUEST_BYTES = 20 * 2**20
+MAX_BYTES_BY_PATH = {
+    "/upload": MAX_UPLOAD_BYTES + 2**20,
+    "/facts": MAX_UPLOAD_BYTES + 2**20,
+    "/generate": MAX_API_REQUEST_BYTES,
+    "/compare": MAX_API_REQUEST_BYTES,
 }
 """Paths that accept larger bodies. They authenticate the user before reading the body."""
-HEADERS = {
+SECURITY_HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
         "form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
@@ -36,7 +36,7 @@ HEADERS = {
 }
 
 
-class Guard:
+class SecurityMiddleware:
     """ASGI middleware that rejects cross-site forms and oversized bodies, and adds the security headers."""
 
     def __init__(self, app: ASGIApp) -> None:
@@ -47,8 +47,8 @@ class Guard:
             await self.app(scope, receive, send)
             return
         received_bytes = 0
-        is_api = scope["path"].startswith(API)
-        max_bytes = LARGEST_API_REQUEST if is_api else LARGER.get(scope["path"], LARGEST_REQUEST)
+        is_api = scope["path"].startswith(API_PREFIX)
+        max_bytes = MAX_API_REQUEST_BYTES if is_api else MAX_BYTES_BY_PATH.get(scope["path"], MAX_REQUEST_BYTES)
 
         async def receive_limited() -> Message:
             nonlocal received_bytes
@@ -61,13 +61,13 @@ class Guard:
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
-                for name, value in HEADERS.items():
+                for name, value in SECURITY_HEADERS.items():
                     headers.setdefault(name, value)
             await send(message)
 
         headers = Headers(scope=scope)
         length = headers.get("content-length", "0")
-        if scope["method"] not in ("GET", "HEAD", "OPTIONS") and not is_api and not same_origin(headers):
+        if scope["method"] not in ("GET", "HEAD", "OPTIONS") and not is_api and not is_same_origin(headers):
             await PlainTextResponse("This form came from another site.", 403)(scope, receive, send_with_headers)
         elif not length.isdigit() or int(length) > max_bytes:
             await _too_large_response(max_bytes, is_api)(scope, receive, send_with_headers)
@@ -82,7 +82,7 @@ def _too_large_response(max_bytes: int, is_api: bool) -> Response:
     return PlainTextResponse(message, 413)
 
 
-def same_origin(headers: Headers) -> bool:
+def is_same_origin(headers: Headers) -> bool:
     """Return whether the request comes from this site, according to Sec-Fetch-Site or, without it, Origin."""
     site = headers.get("sec-fetch-site")
     if site is not None:
@@ -91,7 +91,7 @@ def same_origin(headers: Headers) -> bool:
     return origin is not None and urlsplit(origin).netloc == headers.get("host")
 
 
-class RateLimit:
+class RateLimiter:
     """A sliding-window limit of `count` events per name within `seconds`."""
 
     def __init__(self, count: int, seconds: float) -> None:
@@ -116,7 +116,7 @@ class RateLimit:
             times.append(now)
         return allowed
 
-    def forgive(self, *names: str) -> None:
+    def undo_last_event(self, *names: str) -> None:
         """Remove the most recent event of each name."""
         for name in names:
             if self._events[name]:

@@ -21,29 +21,29 @@ from fastapi.responses import JSONResponse, Response, StreamingResponse
 from starlette.concurrency import iterate_in_threadpool, run_in_threadpool
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 
-from preftune.data.facts import Facts
-from preftune.data.packing.calls import Call, before_calls, calls_in
+from preftune.data.facts import Retriever
+from preftune.data.packing.calls import ParsedToolCall, parse_tool_calls, text_before_tool_calls
 from preftune.data.packing.template import Tools
 from preftune.errors import UserError
 from preftune.feedback.app.serve_requests import (
-    DEFAULT_CONTINUATION,
-    AnswerRequest,
-    ChatRequest,
+    DEFAULT_MAX_TOKENS,
+    ChatCompletionRequest,
     RewardRequest,
-    TextRequest,
+    SamplingRequest,
+    TextCompletionRequest,
 )
-from preftune.feedback.app.speakers import CountedReply, LocalModel, checked
+from preftune.feedback.app.speakers import CountedReply, LocalModel, enforce_groundedness
 from preftune.judges.completion import CUT, Reply
 from preftune.judges.judge import Judge
 from preftune.language import t
 
-Check = Callable[[Iterator[CountedReply]], Iterator[CountedReply]]
+ReplyFilter = Callable[[Iterator[CountedReply]], Iterator[CountedReply]]
 """A transformation that is applied to a stream of replies before it is sent."""
 PATHS = "/v1/models, /v1/chat/completions, /v1/completions, /get_reward"
 
 
 @dataclass(frozen=True)
-class Answer:
+class CompletionResponse:
     """A response in progress, in the format of the chat completions API or the text completions API."""
 
     head: Mapping[str, Any]
@@ -91,7 +91,7 @@ class Answer:
             if usage:
                 yield format_event([], usage=self._usage(finished))
         except UserError as error:  # the status code has already been sent
-            yield f"data: {json.dumps(_message(str(error)))}\n\n"
+            yield f"data: {json.dumps(_error_body(str(error)))}\n\n"
         yield "data: [DONE]\n\n"
 
     def _deltas(self, replies: Iterator[CountedReply], finished: list[CountedReply]) -> Iterator[dict[str, Any]]:
@@ -104,7 +104,7 @@ class Answer:
         if self.chat:
             yield {"delta": {"role": "assistant", "content": ""}}
         for last in replies:
-            text = before_calls(last.text) if self.tools else last.text
+            text = text_before_tool_calls(last.text) if self.tools else last.text
             if text.startswith(sent) and len(text) > len(sent):
                 yield self._text_delta(text[len(sent) :])
                 sent = text
@@ -113,26 +113,26 @@ class Answer:
         if text.startswith(sent) and len(text) > len(sent):
             yield self._text_delta(text[len(sent) :])
         for index, call in enumerate(calls):
-            yield {"delta": {"tool_calls": [{"index": index, **_as_json(call)}]}}
+            yield {"delta": {"tool_calls": [{"index": index, **_tool_call_json(call)}]}}
 
     def _text_delta(self, text: str) -> dict[str, Any]:
         if self.chat:
             return {"delta": {"content": text}}
         return {"text": text}
 
-    def _split_tool_calls(self, reply: Reply) -> tuple[str, list[Call]]:
+    def _split_tool_calls(self, reply: Reply) -> tuple[str, list[ParsedToolCall]]:
         """Split a reply into its text and its tool calls."""
         if not self.tools:
             return reply.text, []
-        text, calls = calls_in(reply.text, self.tools)
+        text, calls = parse_tool_calls(reply.text, self.tools)
         return text, calls[: self.most_calls]
 
-    def _content(self, text: str, calls: Sequence[Call]) -> dict[str, Any]:
+    def _content(self, text: str, calls: Sequence[ParsedToolCall]) -> dict[str, Any]:
         if not self.chat:
             return {"text": text}
         if not calls:
             return {"message": {"role": "assistant", "content": text}}
-        tool_calls = [_as_json(call) for call in calls]
+        tool_calls = [_tool_call_json(call) for call in calls]
         return {"message": {"role": "assistant", "content": text or None, "tool_calls": tool_calls}}
 
     def _choice(self, index: int, content: dict[str, Any], finish: str | None = None) -> dict[str, Any]:
@@ -155,7 +155,7 @@ class Answer:
         }
 
 
-def create_api(models: Mapping[str, LocalModel], judge: Judge | None = None, facts: Facts | None = None) -> FastAPI:
+def create_api(models: Mapping[str, LocalModel], judge: Judge | None = None, facts: Retriever | None = None) -> FastAPI:
     """Create a server for `models`, keyed by the names that requests use, and for the rewards of `judge`.
 
     With `facts`, chat requests use retrieval (RAG) and a groundedness check. Only requests to localhost are accepted.
@@ -176,31 +176,31 @@ def create_api(models: Mapping[str, LocalModel], judge: Judge | None = None, fac
         return JSONResponse(_describe_model(name))
 
     @api.post("/v1/chat/completions")
-    async def complete_chat(request: Request, asked: ChatRequest) -> Response:
+    async def complete_chat(request: Request, asked: ChatCompletionRequest) -> Response:
         asked.require_supported()
         max_tokens = asked.max_completion_tokens or asked.max_tokens
         max_calls = 1 if asked.parallel_tool_calls is False else None
         turns = asked.turns()
         extra_fields: dict[str, Any] = {}
-        check: Check = iter
+        check: ReplyFilter = iter
         if facts is not None:
-            turns, extra_fields["sources"] = facts.tell_plain(turns)
-            check = partial(checked, facts, turns)
-        options = {"chat": True, "tools": asked.shown_tools(), "most_calls": max_calls}
+            turns, extra_fields["sources"] = facts.add_context_to_json(turns)
+            check = partial(enforce_groundedness, facts, turns)
+        options = {"chat": True, "tools": asked.allowed_tools(), "most_calls": max_calls}
         return await _complete(models, request, asked, [turns], max_tokens, extra_fields, check, **options)
 
     @api.post("/get_reward")
     def get_reward(asked: RewardRequest) -> Response:
         if judge is None:
-            return _error(t("there is no reward model here"), 404)
+            return _error_response(t("there is no reward model here"), 404)
         with judge_lock:  # one request at a time, since all models share the processor
             return JSONResponse({"rewards": asked.rewards(judge)})
 
     @api.post("/v1/completions")
-    async def complete_text(request: Request, asked: TextRequest) -> Response:
+    async def complete_text(request: Request, asked: TextCompletionRequest) -> Response:
         asked.require_supported()
         prompts = [asked.prompt] if isinstance(asked.prompt, str) else asked.prompt
-        return await _complete(models, request, asked, prompts, asked.max_tokens or DEFAULT_CONTINUATION)
+        return await _complete(models, request, asked, prompts, asked.max_tokens or DEFAULT_MAX_TOKENS)
 
     return api
 
@@ -210,27 +210,27 @@ def _add_error_handlers(api: FastAPI) -> None:
 
     @api.exception_handler(UserError)
     def handle_user_error(request: Request, error: UserError) -> Response:
-        return _error(str(error), 400, param=error.where or None)
+        return _error_response(str(error), 400, param=error.where or None)
 
     @api.exception_handler(RequestValidationError)
     def handle_validation_error(request: Request, error: RequestValidationError) -> Response:
         first = error.errors()[0]
         location = [str(part) for part in first["loc"][1:]] or ["body"]
-        return _error(f"{'.'.join(location)}: {first['msg']}", 400, param=location[0])
+        return _error_response(f"{'.'.join(location)}: {first['msg']}", 400, param=location[0])
 
     @api.exception_handler(404)
     def handle_not_found(request: Request, error: Exception) -> Response:
-        return _error(t("there is no {path} here, only {others}", request.url.path, PATHS), 404)
+        return _error_response(t("there is no {path} here, only {others}", request.url.path, PATHS), 404)
 
 
 async def _complete(
     models: Mapping[str, LocalModel],
     request: Request,
-    body: AnswerRequest,
+    body: SamplingRequest,
     prompts: Sequence[Any],
     max_tokens: int | None,
     extra_fields: Mapping[str, Any] = {},
-    check: Check = iter,
+    check: ReplyFilter = iter,
     **options: Any,
 ) -> Response:
     """Generate the choices for each prompt, and return them at once or streamed. `options` go to the response."""
@@ -245,7 +245,7 @@ async def _complete(
             streams.append(check(model.answers(prompt, **sampling, number=number, tools=options.get("tools", ()))))
     head = {"id": f"preftune-{secrets.token_hex(12)}", "created": int(time.time()), "model": body.model, **extra_fields}
     if not body.stream:
-        content = await Answer(head, streams, n, **options).collect(request)
+        content = await CompletionResponse(head, streams, n, **options).collect(request)
         if content is None:
             return Response(status_code=499)
         return JSONResponse(content)
@@ -253,7 +253,7 @@ async def _complete(
     first, *rest = streams
     first_reply = await run_in_threadpool(next, first)
     usage = body.stream_options is not None and body.stream_options.include_usage
-    events = Answer(head, [chain([first_reply], first), *rest], n, **options).events(usage=usage)
+    events = CompletionResponse(head, [chain([first_reply], first), *rest], n, **options).events(usage=usage)
     return StreamingResponse(events, media_type="text/event-stream")
 
 
@@ -263,18 +263,18 @@ def _describe_model(name: str) -> dict[str, Any]:
 
 def _unknown_model_response(name: str, models: Mapping[str, LocalModel]) -> Response:
     message = t("there is no model {name!r}, only {models}", name, ", ".join(models))
-    return _error(message, 404, param="model", code="model_not_found")
+    return _error_response(message, 404, param="model", code="model_not_found")
 
 
-def _as_json(call: Call) -> dict[str, Any]:
+def _tool_call_json(call: ParsedToolCall) -> dict[str, Any]:
     """Convert a tool call to OpenAI's format. Mistral's chat template accepts only ids of nine characters."""
     function = {"name": call.name, "arguments": json.dumps(call.arguments, ensure_ascii=False)}
     return {"id": f"call{secrets.token_hex(3)[:5]}", "type": "function", "function": function}
 
 
-def _message(text: str, param: str | None = None, code: str | None = None) -> dict[str, Any]:
+def _error_body(text: str, param: str | None = None, code: str | None = None) -> dict[str, Any]:
     return {"error": {"message": text, "type": "invalid_request_error", "param": param, "code": code}}
 
 
-def _error(text: str, status: int, *, param: str | None = None, code: str | None = None) -> Response:
-    return JSONResponse(_message(text, param, code), status)
+def _error_response(text: str, status: int, *, param: str | None = None, code: str | None = None) -> Response:
+    return JSONResponse(_error_body(text, param, code), status)

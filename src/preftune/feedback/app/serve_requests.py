@@ -9,19 +9,19 @@ from typing import Annotated, Any
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field
 
-from preftune.data.formats.own import own
-from preftune.data.formats.tools import tools_of
-from preftune.data.formats.turns import images_in, messages
-from preftune.data.images import with_images
-from preftune.data.reasons import RowError, meaning
+from preftune.data.formats.own import parse_native_row
+from preftune.data.formats.tools import read_tool_schemas
+from preftune.data.formats.turns import list_prompt_images, parse_messages
+from preftune.data.images import attach_images
+from preftune.data.reasons import RowError, get_reason_meaning
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.classifier import Classifier
-from preftune.judges.judge import Judge, ask
+from preftune.judges.classifier import DecoderRewardJudge
+from preftune.judges.judge import Judge, call_judge
 
-DEFAULT_CONTINUATION = 16
+DEFAULT_MAX_TOKENS = 16
 """The default `max_tokens` of a text completion, as in OpenAI's API."""
-_NO_EFFECT = {
+_IGNORED_PARAMETERS = {
     "user",
     "metadata",
     "service_tier",
@@ -31,7 +31,7 @@ _NO_EFFECT = {
     "prediction",
 }
 """Parameters that do not affect the output. They concern accounts, cost and speed."""
-_OFF: dict[str, Any] = {
+_UNSUPPORTED_DEFAULTS: dict[str, Any] = {
     "frequency_penalty": 0,
     "presence_penalty": 0,
     "logit_bias": {},
@@ -48,7 +48,7 @@ _OFF: dict[str, Any] = {
     "verbosity": "medium",
 }
 """Unsupported parameters, each with the value that turns it off and is therefore accepted."""
-_ELSEWHERE = "Leave it out, or serve the model with vLLM, whose command `preftune serve` prints."
+_UNSUPPORTED_HINT = "Leave it out, or serve the model with vLLM, whose command `preftune serve` prints."
 
 
 class StreamOptions(BaseModel):
@@ -57,7 +57,7 @@ class StreamOptions(BaseModel):
     include_usage: bool = False
 
 
-class AnswerRequest(BaseModel):
+class SamplingRequest(BaseModel):
     """The parameters that chat and text completion requests share."""
 
     model_config = ConfigDict(extra="allow")
@@ -78,9 +78,13 @@ class AnswerRequest(BaseModel):
     def require_supported(self) -> None:
         """Raise UserError for an unsupported parameter that would change the output."""
         for name, value in (self.model_extra or {}).items():
-            is_off = name in _OFF and value == _OFF[name] and isinstance(value, bool) == isinstance(_OFF[name], bool)
-            if not (value is None or is_off or name in _NO_EFFECT):
-                raise UserError("this setting is not supported", where=name, fix=_ELSEWHERE)
+            is_off = (
+                name in _UNSUPPORTED_DEFAULTS
+                and value == _UNSUPPORTED_DEFAULTS[name]
+                and isinstance(value, bool) == isinstance(_UNSUPPORTED_DEFAULTS[name], bool)
+            )
+            if not (value is None or is_off or name in _IGNORED_PARAMETERS):
+                raise UserError("this setting is not supported", where=name, fix=_UNSUPPORTED_HINT)
 
     def sampling(self, longest: int | None) -> dict[str, Any]:
         """Return the sampling settings for the inference process. Without `longest`, output may fill the context."""
@@ -101,13 +105,13 @@ class AnswerRequest(BaseModel):
         }
 
 
-class TextRequest(AnswerRequest):
+class TextCompletionRequest(SamplingRequest):
     """A request to continue one or more texts, without a chat template."""
 
     prompt: str | Annotated[list[str], Field(min_length=1)]
 
 
-class ChatRequest(AnswerRequest):
+class ChatCompletionRequest(SamplingRequest):
     """A request for the next turn of a conversation."""
 
     messages: Annotated[list[dict[str, Any]], Field(min_length=1)]
@@ -119,10 +123,12 @@ class ChatRequest(AnswerRequest):
     def turns(self) -> list[dict[str, Any]]:
         """Return the conversation as model input. Raises UserError for content other than text and inline images."""
         try:
-            turns = with_images(Example(messages(self.messages), ()), {}).prompt
+            turns = attach_images(Example(parse_messages(self.messages), ()), {}).prompt
         except RowError as error:
-            raise UserError(": ".join(filter(None, (meaning(error.reason), error.detail))), where="messages") from None
-        if any(not image.startswith("data:") for image in images_in(turns)):
+            raise UserError(
+                ": ".join(filter(None, (get_reason_meaning(error.reason), error.detail))), where="messages"
+            ) from None
+        if any(not image.startswith("data:") for image in list_prompt_images(turns)):
             raise UserError(
                 "an image is no `data:` address",
                 where="messages",
@@ -141,7 +147,7 @@ class ChatRequest(AnswerRequest):
             conversation.append({**message, **turn.extra})
         return conversation
 
-    def shown_tools(self) -> tuple[Mapping[str, Any], ...]:
+    def allowed_tools(self) -> tuple[Mapping[str, Any], ...]:
         """Return the tools that the model may call. Raises UserError for forced calls and for strict schemas."""
         if not self.tools or self.tool_choice == "none":
             return ()
@@ -154,7 +160,7 @@ class ChatRequest(AnswerRequest):
             raise UserError(
                 "arguments are not held to the schema, as `strict` wants", where="tools", fix="Leave `strict` out."
             )
-        return tools_of({"tools": self.tools})
+        return read_tool_schemas({"tools": self.tools})
 
 
 class RewardRequest(BaseModel):
@@ -165,17 +171,19 @@ class RewardRequest(BaseModel):
 
     def rewards(self, judge: Judge) -> list[float | None]:
         """Return the scores of all responses in order, None where missing. Raises UserError for an invalid record."""
-        if self.records is None and isinstance(judge, Classifier):
-            scores = judge.of_texts(self.query)
+        if self.records is None and isinstance(judge, DecoderRewardJudge):
+            scores = judge.score_texts(self.query)
         elif self.records is None:
-            scores = ask(judge, [Example("", (Response(text),)) for text in self.query])
+            scores = call_judge(judge, [Example("", (Response(text),)) for text in self.query])
         else:
-            scores = ask(judge, self._records())
+            scores = call_judge(judge, self._records())
         flat_scores = [score for record_scores in scores for score in record_scores.tolist()]
         return [None if np.isnan(score) else score for score in flat_scores]
 
     def _records(self) -> list[Example]:
         try:
-            return [own(record) for record in self.records or ()]
+            return [parse_native_row(record) for record in self.records or ()]
         except RowError as error:
-            raise UserError(": ".join(filter(None, (meaning(error.reason), error.detail))), where="records") from None
+            raise UserError(
+                ": ".join(filter(None, (get_reason_meaning(error.reason), error.detail))), where="records"
+            ) from None

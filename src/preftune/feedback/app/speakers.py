@@ -16,21 +16,21 @@ from typing import Any, ClassVar, Protocol, TypeVar
 import numpy as np
 
 from preftune.config.judge import EndpointConfig
-from preftune.data.facts import Facts, message_with_context
+from preftune.data.facts import Retriever, message_with_context
 from preftune.errors import UserError
-from preftune.judges.backed import backed
-from preftune.judges.client import ChatClient, address
-from preftune.judges.completion import CUT, REFUSED, Reply, without_thoughts
+from preftune.judges.backed import replace_if_ungrounded
+from preftune.judges.client import ChatClient, parse_endpoint_url
+from preftune.judges.completion import CUT, REFUSED, Reply, strip_reasoning
 from preftune.language import t
 
 AnyReply = TypeVar("AnyReply", bound=Reply)
 Turns = Sequence[Mapping[str, str]]
 """A conversation, as turns with `role` and `content`."""
-TEMPERATURE = 0.7
-LONGEST = 512
+DEFAULT_TEMPERATURE = 0.7
+MAX_NEW_TOKENS = 512
 """The maximum length of an interactive answer, in tokens."""
-REMOTE: dict[str, Any] = {
-    "temperature": TEMPERATURE,
+REMOTE_REQUEST_SETTINGS: dict[str, Any] = {
+    "temperature": DEFAULT_TEMPERATURE,
     "max_tokens": None,
     "timeout": 60.0,
     "attempts": 2,
@@ -58,10 +58,10 @@ class Waiting(CountedReply):
     doing: str = ""
 
 
-class Speaker(Protocol):
+class ChatBackend(Protocol):
     """A model that answers a conversation."""
 
-    def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
+    def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
         """Yield ever longer prefixes of the answer, ending with the complete one. `Waiting` updates may come first.
 
         Raises UserError if the model does not answer.
@@ -70,18 +70,18 @@ class Speaker(Protocol):
 
 
 @dataclass(frozen=True)
-class Checked:
+class GroundedBackend:
     """A backend whose answers must be grounded in the retrieved passages, as in `preftune serve`."""
 
-    model: Speaker
-    facts: Facts
+    model: ChatBackend
+    facts: Retriever
 
-    def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
+    def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
         """See `ChatBackend`. The answer is yielded only when it is complete."""
-        return checked(self.facts, turns, self.model.replies(turns, temperature))
+        return enforce_groundedness(self.facts, turns, self.model.replies(turns, temperature))
 
 
-def checked(facts: Facts, turns: Turns, replies: Iterator[AnyReply]) -> Iterator[AnyReply]:
+def enforce_groundedness(facts: Retriever, turns: Turns, replies: Iterator[AnyReply]) -> Iterator[AnyReply]:
     """Yield the complete answer if the passages support it, otherwise the fallback reply. Tool calls are unchecked."""
     last = None
     for update in replies:
@@ -95,29 +95,29 @@ def checked(facts: Facts, turns: Turns, replies: Iterator[AnyReply]) -> Iterator
     if is_tool_call:
         yield last
     else:
-        yield replace(last, text=sent(facts, turns, last.text))
+        yield replace(last, text=grounded_answer(facts, turns, last.text))
 
 
-def sent(facts: Facts, turns: Turns, answer: str) -> str:
+def grounded_answer(facts: Retriever, turns: Turns, answer: str) -> str:
     """Return the text that users receive for `answer`, after the groundedness check."""
-    return backed(facts, [message_with_context(turn) for turn in turns], answer)
+    return replace_if_ungrounded(facts, [message_with_context(turn) for turn in turns], answer)
 
 
-def reply(speaker: Speaker, turns: Turns, temperature: float = TEMPERATURE) -> Reply:
+def get_final_reply(speaker: ChatBackend, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Reply:
     """Wait for the complete answer and return it."""
     *_, last = speaker.replies(turns, temperature)
     return last
 
 
 @lru_cache(64)
-def speaker(word: str, where: str = "--chat") -> tuple[str, Speaker]:
+def get_backend(word: str, where: str = "--chat") -> tuple[str, ChatBackend]:
     """Return the name and backend of a model, given as a folder, a Hub id or `https://host/v1#MODEL`.
 
     The API key is read from OPENAI_API_KEY, or from the environment variable in `https://host/v1#MODEL,VARIABLE`.
     """
     if "://" not in word:
         return word, LocalModel(word)
-    config = address(word, where, **REMOTE)
+    config = parse_endpoint_url(word, where, **REMOTE_REQUEST_SETTINGS)
     return config.model, RemoteModel(config)
 
 
@@ -127,7 +127,7 @@ class RemoteModel:
     def __init__(self, config: EndpointConfig) -> None:
         self._config = config
 
-    def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
+    def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
         """See `ChatBackend`. The answer is yielded in one piece, without the model's reasoning."""
         client = ChatClient(self._config.model_copy(update={"temperature": temperature}))
         answer = client.reply(turns)
@@ -158,10 +158,10 @@ class LocalModel:
             finally:
                 self._turn.release()
 
-    def replies(self, turns: Turns, temperature: float = TEMPERATURE) -> Iterator[Reply]:
+    def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
         """See `ChatBackend`."""
         seed = int(np.random.default_rng().integers(2**31))
-        yield from self._stream(turns, temperature=temperature, max_new_tokens=LONGEST, seed=seed)
+        yield from self._stream(turns, temperature=temperature, max_new_tokens=MAX_NEW_TOKENS, seed=seed)
 
     def answers(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
         """Yield growing prefixes of the answer, or of the continuation if `prompt` is a string.
@@ -184,7 +184,7 @@ class LocalModel:
                 if "waiting" in line:
                     yield Waiting("", doing=line["waiting"])
                     continue
-                text = line["text"] if is_raw_text else without_thoughts(line["text"])
+                text = line["text"] if is_raw_text else strip_reasoning(line["text"])
                 yield CountedReply(
                     text, CUT if line.get("cut") else "", line.get("prompt_tokens", 0), line.get("tokens", 0)
                 )

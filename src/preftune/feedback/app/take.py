@@ -14,121 +14,131 @@ from fastapi import APIRouter, Form, HTTPException, Request
 from fastapi.responses import FileResponse, Response, StreamingResponse
 
 from preftune.feedback.app import choices
-from preftune.feedback.app.accounts import FormText, Reader, Starter, engine_of, go, note, show
-from preftune.feedback.app.people import code_of, network_state, outside
-from preftune.feedback.app.team import team_page
+from preftune.feedback.app.accounts import (
+    FormText,
+    JobStarter,
+    Reader,
+    get_engine,
+    record_event,
+    redirect,
+    render_response,
+)
+from preftune.feedback.app.people import external_url, get_network_state, render_qr_code
+from preftune.feedback.app.team import get_team_page
 from preftune.feedback.jobs import background
 from preftune.feedback.jobs.background import JOB_FILE
-from preftune.runs.card import kind_of, ways_of
+from preftune.runs.card import detect_pipeline_tag, usage_examples_for_folder
 from preftune.runs.directory import FINAL
-from preftune.runs.other_programs import TEXT
+from preftune.runs.other_programs import TEXT_GENERATION
 
 router = APIRouter(prefix="/take")
 
-ADAPTER = "adapter"
+ADAPTER_FOLDER = "adapter"
 """The subfolder of a model that holds its LoRA adapter."""
-READ_GGUF = ("Ollama", "LM Studio")
+GGUF_PROGRAMS = ("Ollama", "LM Studio")
 """Programs that need a GGUF file rather than a model folder."""
-CHUNK = 2**20
+CHUNK_BYTES = 2**20
 
 
 @router.get("")
-def take(request: Request, person: Reader, run: str) -> Response:
+def show_downloads(request: Request, person: Reader, run: str) -> Response:
     """Show the available downloads, their sizes, and how to run the model."""
     state = request.app.state
-    folder, manifest = choices.run_folder(state.runs, run)
+    folder, manifest = choices.require_run_with_model(state.runs, run)
     model = folder / FINAL
-    name = file_name(run)
-    exported = choices.folder_beside(state.runs, run, "exported")
+    name = safe_file_name(run)
+    exported = choices.companion_job_folder(state.runs, run, "exported")
     whole_size = _total_size(model, "whole")
-    adapter_size = _total_size(model, ADAPTER)
+    adapter_size = _total_size(model, ADAPTER_FOLDER)
     is_adapter_smaller = 0 < adapter_size < whole_size  # the adapter's folder may contain a copy of the base model
-    files = {file.name: in_words(file.stat().st_size) for file in exported_files(exported, model)}
+    files = {file.name: format_size(file.stat().st_size) for file in list_exported_files(exported, model)}
     may_export = state.training and person.role == "admin" and find_spec("gguf") is not None
-    writes = kind_of(model) == TEXT
-    return show(
+    writes = detect_pipeline_tag(model) == TEXT_GENERATION
+    return render_response(
         request,
         "take.html",
         person,
         run=run,
-        title=choices.title(state.runs, run),
+        title=choices.model_title(state.runs, run),
         name=name,
         base=manifest.config.get("model"),
         ways=[
-            way for way in ways_of(model, f"./{name}", name) if way.name not in READ_GGUF or not (files or may_export)
+            way
+            for way in usage_examples_for_folder(model, f"./{name}", name)
+            if way.name not in GGUF_PROGRAMS or not (files or may_export)
         ],
-        whole=in_words(whole_size),
-        adapter=in_words(adapter_size) if is_adapter_smaller else "",
+        whole=format_size(whole_size),
+        adapter=format_size(adapter_size) if is_adapter_smaller else "",
         writes=writes,
         files=files,
-        answers=choices.kind_of(folder) == "answers",
-        **_team(request, run),
-        job=background.job(exported) if (exported / JOB_FILE).exists() else None,
+        answers=choices.detect_model_kind(folder) == "answers",
+        **_team_page_context(request, run),
+        job=background.load_job(exported) if (exported / JOB_FILE).exists() else None,
         may_export=may_export,
     )
 
 
 def _total_size(model: Path, part: str) -> int:
-    return sum(file.stat().st_size for file in files_of(model, part))
+    return sum(file.stat().st_size for file in list_model_files(model, part))
 
 
-def _team(request: Request, run: str) -> dict[str, Any]:
+def _team_page_context(request: Request, run: str) -> dict[str, Any]:
     """Return the template context for the team chat: its link, a QR code, and the model if it is from another run."""
-    page = team_page(engine_of(request))
+    page = get_team_page(get_engine(request))
     if page is None:
         return {"team": None}
-    address, is_reachable = outside(request, f"/team/{page.token}", network_state(request))
+    address, is_reachable = external_url(request, f"/team/{page.token}", get_network_state(request))
     team = {"address": address, "opens": is_reachable, "code": None, "other": ""}
     if is_reachable:
-        team["code"] = code_of(address)
+        team["code"] = render_qr_code(address)
     if page.run != run:
-        team["other"] = choices.title(request.app.state.runs, page.run)
+        team["other"] = choices.model_title(request.app.state.runs, page.run)
     return {"team": team}
 
 
 @router.get("/model.zip")
-def download(request: Request, person: Reader, run: str, part: Literal["whole", "adapter"] = "whole") -> Response:
+def download_model(request: Request, person: Reader, run: str, part: Literal["whole", "adapter"] = "whole") -> Response:
     """Stream the model as a zip file, without a delay or a temporary copy."""
-    folder, _ = choices.run_folder(request.app.state.runs, run)
-    files = files_of(folder / FINAL, part)
+    folder, _ = choices.require_run_with_model(request.app.state.runs, run)
+    files = list_model_files(folder / FINAL, part)
     if not files:
         raise HTTPException(404, "This model has no adapter.")
-    name = file_name(run)
+    name = safe_file_name(run)
     root = folder / FINAL
-    if part == ADAPTER:
+    if part == ADAPTER_FOLDER:
         name += "-adapter"
-        root /= ADAPTER
+        root /= ADAPTER_FOLDER
     headers = {"Content-Disposition": f'attachment; filename="{name}.zip"'}
-    return StreamingResponse(zipped(root, files, name), media_type="application/zip", headers=headers)
+    return StreamingResponse(stream_zip(root, files, name), media_type="application/zip", headers=headers)
 
 
 @router.post("/gguf")
-def export(
-    request: Request, person: Starter, run: FormText, weights: Annotated[Literal["q8_0", "f16"], Form()]
+def start_gguf_export(
+    request: Request, person: JobStarter, run: FormText, weights: Annotated[Literal["q8_0", "f16"], Form()]
 ) -> Response:
     """Start a background job that exports the model as a GGUF file."""
     runs: Path = request.app.state.runs
-    folder, _ = choices.run_folder(runs, run)
-    exported = choices.folder_beside(runs, run, "exported")
+    folder, _ = choices.require_run_with_model(runs, run)
+    exported = choices.companion_job_folder(runs, run, "exported")
     page = f"/take?run={quote(run)}"
     command = ["export", str(folder), "--quantize", weights, "--output", str(exported)]
-    background.start(exported, f"{choices.title(runs, run)}: GGUF", [command], {"page": page})
-    note(request, person, "exported a model", {"run": run})
-    return go(page)
+    background.start(exported, f"{choices.model_title(runs, run)}: GGUF", [command], {"page": page})
+    record_event(request, person, "exported a model", {"run": run})
+    return redirect(page)
 
 
 @router.get("/file")
 def download_file(request: Request, person: Reader, run: str, name: str) -> Response:
     """Serve a GGUF file or its Modelfile. An interrupted download can be resumed."""
-    folder, _ = choices.run_folder(request.app.state.runs, run)
-    files = exported_files(choices.folder_beside(request.app.state.runs, run, "exported"), folder / FINAL)
+    folder, _ = choices.require_run_with_model(request.app.state.runs, run)
+    files = list_exported_files(choices.companion_job_folder(request.app.state.runs, run, "exported"), folder / FINAL)
     file = next((file for file in files if file.name == name), None)
     if file is None:
         raise HTTPException(404, "There is nothing to download yet.")
     return FileResponse(file, filename=name, media_type="application/octet-stream")
 
 
-def exported_files(folder: Path, model: Path) -> list[Path]:
+def list_exported_files(folder: Path, model: Path) -> list[Path]:
     """Return a model's GGUF files and its Ollama Modelfile, except those that are older than the model."""
     trained = (model / "config.json").stat().st_mtime
     return [
@@ -136,19 +146,19 @@ def exported_files(folder: Path, model: Path) -> list[Path]:
     ]
 
 
-def file_name(run: str) -> str:
+def safe_file_name(run: str) -> str:
     """Convert a run's name to a file name that needs no quoting in any shell."""
     return re.sub(r"[^A-Za-z0-9._-]+", "-", run).strip("-.") or "model"
 
 
-def files_of(model: Path, part: str) -> list[Path]:
+def list_model_files(model: Path, part: str) -> list[Path]:
     """Return the files of the full model, or only those of its adapter."""
-    root = model / ADAPTER if part == ADAPTER else model
+    root = model / ADAPTER_FOLDER if part == ADAPTER_FOLDER else model
     files = sorted(file for file in root.rglob("*") if file.is_file() and not file.is_symlink())
-    return [file for file in files if part == ADAPTER or file.relative_to(model).parts[0] != ADAPTER]
+    return [file for file in files if part == ADAPTER_FOLDER or file.relative_to(model).parts[0] != ADAPTER_FOLDER]
 
 
-def in_words(size: int) -> str:
+def format_size(size: int) -> str:
     """Format a size in bytes as KB, MB or GB."""
     value = float(size)
     for unit in ("KB", "MB", "GB"):
@@ -158,20 +168,20 @@ def in_words(size: int) -> str:
     raise AssertionError
 
 
-def zipped(root: Path, files: list[Path], name: str) -> Iterator[bytes]:
+def stream_zip(root: Path, files: list[Path], name: str) -> Iterator[bytes]:
     """Stream a zip of `files` from `root`, in a folder `name`. It is uncompressed, because weights hardly shrink."""
-    pieces = _Pieces()
+    pieces = _StreamBuffer()
     with ZipFile(pieces, "w") as archive:  # type: ignore[call-overload]  # it needs no more than `write` and `flush`
         for file in files:
             entry = ZipInfo.from_file(file, f"{name}/{file.relative_to(root)}")
             with archive.open(entry, "w", force_zip64=True) as target, file.open("rb") as source:
-                while chunk := source.read(CHUNK):
+                while chunk := source.read(CHUNK_BYTES):
                     target.write(chunk)
                     yield pieces.take()
     yield pieces.take()
 
 
-class _Pieces:
+class _StreamBuffer:
     """A write-only file whose contents can be drained with `take`."""
 
     def __init__(self) -> None:

@@ -16,19 +16,27 @@ from sqlalchemy import Engine
 
 from preftune.errors import UserError
 from preftune.feedback.app import choices
-from preftune.feedback.app.accounts import Admin, FormText, engine_of, go, note, show
-from preftune.feedback.app.facts import facts_of
-from preftune.feedback.app.speakers import Checked, LocalModel, Speaker
-from preftune.feedback.app.try_model import LONGEST, Talk, answered, models, remembered, talk_of, written
-from preftune.feedback.database import set_setting, setting
+from preftune.feedback.app.accounts import Admin, FormText, get_engine, record_event, redirect, render_response
+from preftune.feedback.app.facts import get_project_documents
+from preftune.feedback.app.speakers import ChatBackend, GroundedBackend, LocalModel
+from preftune.feedback.app.try_model import (
+    MAX_MESSAGE_LENGTH,
+    Conversation,
+    complete_conversation,
+    get_before_after_backends,
+    parse_conversation,
+    serialize_conversation,
+    stream_answers,
+)
+from preftune.feedback.database import get_setting, set_setting
 
 router = APIRouter(prefix="/take/team")
-open_router = APIRouter(prefix="/team")
+public_router = APIRouter(prefix="/team")
 """Routes for visitors with the link."""
 
-SETTING = "page for the team"
-VISITOR = "preftune_visitor"
-MOST = 8
+TEAM_PAGE_SETTING = "page for the team"
+VISITOR_COOKIE = "preftune_visitor"
+MAX_WAITING_VISITORS = 8
 """The maximum number of visitors waiting for an answer. Answers are generated one at a time."""
 
 
@@ -39,29 +47,29 @@ class TeamPage(NamedTuple):
     run: str
 
 
-def team_page(engine: Engine) -> TeamPage | None:
+def get_team_page(engine: Engine) -> TeamPage | None:
     """Return the project's team chat, or None if it is turned off."""
-    stored = json.loads(setting(engine, SETTING) or "null")
+    stored = json.loads(get_setting(engine, TEAM_PAGE_SETTING) or "null")
     return TeamPage(*stored) if stored else None
 
 
 @router.post("")
-def switch(request: Request, person: Admin, run: FormText, on: FormText = "no") -> Response:
+def set_team_page(request: Request, person: Admin, run: FormText, on: FormText = "no") -> Response:
     """Turn the team chat on with this run's model, or turn it off. Switching models keeps the link."""
-    engine = engine_of(request)
-    models(request, run)  # raises unless the run has a language model
-    page = team_page(engine)
+    engine = get_engine(request)
+    get_before_after_backends(request, run)  # raises unless the run has a language model
+    page = get_team_page(engine)
     if on == "yes":
         token = page.token if page else secrets.token_urlsafe(24)
-        set_setting(engine, SETTING, json.dumps((token, run)))
-        note(request, person, "opened the page for the team", {"run": run})
+        set_setting(engine, TEAM_PAGE_SETTING, json.dumps((token, run)))
+        record_event(request, person, "opened the page for the team", {"run": run})
     else:
-        set_setting(engine, SETTING, json.dumps(None))
-        note(request, person, "closed the page for the team", {"run": run})
-    return go(f"/take?run={quote(run)}#team")
+        set_setting(engine, TEAM_PAGE_SETTING, json.dumps(None))
+        record_event(request, person, "closed the page for the team", {"run": run})
+    return redirect(f"/take?run={quote(run)}#team")
 
 
-class Queue:
+class VisitorQueue:
     """Limit pending answers to one per visitor and `MAX_WAITING_VISITORS` in total."""
 
     def __init__(self) -> None:
@@ -76,7 +84,7 @@ class Queue:
                 raise UserError(
                     "your last question is still being answered", fix="Wait for the answer, then ask again."
                 )
-            if len(self._waiting) >= MOST:
+            if len(self._waiting) >= MAX_WAITING_VISITORS:
                 raise UserError("many people ask at this moment", fix="Try again in a minute.")
             self._waiting.add(visitor)
         try:
@@ -85,81 +93,83 @@ class Queue:
             self._waiting.discard(visitor)
 
 
-def _visitor(request: Request) -> str:
-    return request.cookies.get(VISITOR) or (request.client.host if request.client else "")
+def _visitor_id(request: Request) -> str:
+    return request.cookies.get(VISITOR_COOKIE) or (request.client.host if request.client else "")
 
 
-def _run(request: Request, token: str) -> str:
-    page = team_page(engine_of(request))
+def _require_shared_run(request: Request, token: str) -> str:
+    page = get_team_page(get_engine(request))
     if page is None or not secrets.compare_digest(page.token.encode(), token.encode()):
         raise HTTPException(404, "This page is closed. Ask whoever sent you the link.")
     return page.run
 
 
-def _talk(request: Request, token: str, turns: str, answers: str, message: str) -> Talk:
-    talk = talk_of(_run(request, token), turns, answers, message)
-    if sum(len(turn.content) for turn in talk.turns) > LONGEST:
+def _parse_team_conversation(request: Request, token: str, turns: str, answers: str, message: str) -> Conversation:
+    talk = parse_conversation(_require_shared_run(request, token), turns, answers, message)
+    if sum(len(turn.content) for turn in talk.turns) > MAX_MESSAGE_LENGTH:
         raise HTTPException(422, "This conversation is too long. Begin a new one.")
     return talk
 
 
-def _model(request: Request, run: str) -> list[Speaker]:
-    _, model = models(request, run)[-1]
-    facts = facts_of(request)
+def _team_backends(request: Request, run: str) -> list[ChatBackend]:
+    _, model = get_before_after_backends(request, run)[-1]
+    facts = get_project_documents(request)
     if facts:
-        return [Checked(model, facts)]
+        return [GroundedBackend(model, facts)]
     return [model]
 
 
-@open_router.get("/{token}")
-def begin(request: Request, token: str) -> Response:
+@public_router.get("/{token}")
+def show_team_chat(request: Request, token: str) -> Response:
     """Show an empty chat, and load the model in the meantime."""
-    run = _run(request, token)
-    _, model = models(request, run)[-1]
+    run = _require_shared_run(request, token)
+    _, model = get_before_after_backends(request, run)[-1]
     if isinstance(model, LocalModel):
         model.wake()
-    page = _page(request, token, talk_of(run))
-    if VISITOR not in request.cookies:
+    page = _render_team_chat(request, token, parse_conversation(run))
+    if VISITOR_COOKIE not in request.cookies:
         page.set_cookie(
-            VISITOR, secrets.token_urlsafe(12), httponly=True, samesite="lax", secure=request.app.state.secure
+            VISITOR_COOKIE, secrets.token_urlsafe(12), httponly=True, samesite="lax", secure=request.app.state.secure
         )
     return page
 
 
-@open_router.post("/{token}")
-def say(
+@public_router.post("/{token}")
+def send_message(
     request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = ""
 ) -> Response:
     """Show the conversation with its answer. Without JavaScript, the answer is generated here instead of streamed."""
-    talk = _talk(request, token, turns, answers, message)
+    talk = _parse_team_conversation(request, token, turns, answers, message)
     if not talk.answers:
-        with request.app.state.queue.turn(_visitor(request)):
-            talk = answered(request, talk, _model(request, talk.run))
-    return _page(request, token, talk)
+        with request.app.state.queue.turn(_visitor_id(request)):
+            talk = complete_conversation(request, talk, _team_backends(request, talk.run))
+    return _render_team_chat(request, token, talk)
 
 
-@open_router.post("/{token}/words")
-def stream(
+@public_router.post("/{token}/words")
+def stream_answer(
     request: Request, token: str, turns: FormText = "[]", answers: FormText = "[]", message: FormText = ""
 ) -> Response:
     """Stream the answer."""
-    talk = _talk(request, token, turns, answers, message)
-    return written(request, talk, lambda: _model(request, talk.run), request.app.state.queue.turn(_visitor(request)))
+    talk = _parse_team_conversation(request, token, turns, answers, message)
+    return stream_answers(
+        request, talk, lambda: _team_backends(request, talk.run), request.app.state.queue.turn(_visitor_id(request))
+    )
 
 
-def _page(request: Request, token: str, talk: Talk) -> Response:
+def _render_team_chat(request: Request, token: str, talk: Conversation) -> Response:
     address = f"/team/{token}"
-    name = choices.title(request.app.state.runs, talk.run)
-    return show(
+    name = choices.model_title(request.app.state.runs, talk.run)
+    return render_response(
         request,
         "team.html",
         None,
         talk=talk,
         names=[name],
         instead=[],
-        remembered=remembered(talk),
+        remembered=serialize_conversation(talk),
         saved=False,
-        longest=LONGEST,
+        longest=MAX_MESSAGE_LENGTH,
         address=address,
         anew=address,
     )

@@ -7,19 +7,19 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from preftune.data.facts import message_with_context, passages_in
-from preftune.data.records import FACTS
-from preftune.text import FUNCTION_WORDS, length
+from preftune.data.facts import get_context_passages, message_with_context
+from preftune.data.records import RETRIEVAL_KEY
+from preftune.text import FUNCTION_WORDS, count_words
 
-LONG = 90
+COLLAPSE_ABOVE_WORDS = 90
 """Passages with more words than this in total are collapsed at first."""
-_LINKS = frozenset(("and", "or", "but", "not", "und", "oder", "aber", "nicht", "et", "ou", "y", "和", "或"))
+_CONJUNCTIONS = frozenset(("and", "or", "but", "not", "und", "oder", "aber", "nicht", "et", "ou", "y", "和", "或"))
 _IDEOGRAPHS = r"\u3040-\u30ff\u3400-\u9fff"
 _WORD = re.compile(rf"[{_IDEOGRAPHS}]|[^\W{_IDEOGRAPHS}]+(?:[.,'’-][^\W{_IDEOGRAPHS}]+)*")
 
 
 @dataclass(frozen=True)
-class Told:
+class ShownPassages:
     """The passages retrieved for a question and their documents' names. Empty if no document was relevant."""
 
     passages: Sequence[str]
@@ -28,30 +28,30 @@ class Told:
     @property
     def is_long(self) -> bool:
         """Whether the passages would push the answers out of view."""
-        return sum(map(length, self.passages)) > LONG
+        return sum(map(count_words, self.passages)) > COLLAPSE_ABOVE_WORDS
 
 
-def told(prompt: Any) -> Told | None:
+def passages_in_prompt(prompt: Any) -> ShownPassages | None:
     """Return the retrieved passages in a stored prompt, or None if it was built without retrieval."""
     if not isinstance(prompt, list):
         return None
     for turn in prompt:
-        if FACTS in turn:
-            return Told(passages_in(message_with_context(turn)), turn[FACTS]["sources"])
+        if RETRIEVAL_KEY in turn:
+            return ShownPassages(get_context_passages(message_with_context(turn)), turn[RETRIEVAL_KEY]["sources"])
     return None
 
 
-def taken(answer: str, prompt: Any) -> list[str]:
+def find_copied_phrases(answer: str, prompt: Any) -> list[str]:
     """Return the longest word sequences that an answer shares with the passages and that add to the question."""
-    retrieved = told(prompt)
+    retrieved = passages_in_prompt(prompt)
     if retrieved is None:
         return []
-    passages = [f" {' '.join(_words(passage))} " for passage in retrieved.passages]
-    uninformative = {*FUNCTION_WORDS, *_LINKS}
+    passages = [f" {' '.join(_split_words(passage))} " for passage in retrieved.passages]
+    uninformative = {*FUNCTION_WORDS, *_CONJUNCTIONS}
     for turn in prompt:
         if turn["role"] == "user":
-            uninformative.update(_words(turn["content"]))
-    words = _words(answer)
+            uninformative.update(_split_words(turn["content"]))
+    words = _split_words(answer)
     phrases = []
     start = 0
     while start < len(words):
@@ -66,5 +66,5 @@ def taken(answer: str, prompt: Any) -> list[str]:
     return list(dict.fromkeys(phrases))
 
 
-def _words(text: str) -> list[str]:
+def _split_words(text: str) -> list[str]:
     return _WORD.findall(text.lower())

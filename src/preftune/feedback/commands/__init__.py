@@ -6,9 +6,9 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli.commands import Commands
+from preftune.cli.commands import CommandGroup
 
-commands = Commands(
+commands = CommandGroup(
     places={
         "add": "preftune.feedback.commands.add:add",
         "generate": "preftune.feedback.commands.add:generate",

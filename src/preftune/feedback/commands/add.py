@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from preftune.cli import options
-from preftune.cli.console import say
+from preftune.cli.console import print_result
 from preftune.errors import UserError
 from preftune.feedback.commands import PROJECT, Project
-from preftune.feedback.requirements import require
+from preftune.feedback.requirements import require_packages
 from preftune.language import listed, plural, t
 from preftune.text import read_text
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from preftune.data.records import Example
 
 
-@options.reads_data
+@options.add_read_options
 def add(
     context: typer.Context,
     files: Annotated[
@@ -61,28 +61,28 @@ def add(
 
     Responses to the same prompt in different files are compared. If the task exists, the options you give update it.
     """
-    require("sqlalchemy")
+    require_packages("sqlalchemy")
     from preftune.data import formats
-    from preftune.data.formats.files import sources
+    from preftune.data.formats.files import resolve_sources
     from preftune.data.formats.recognise import OnlyPrompts
     from preftune.feedback import pictures
     from preftune.feedback.database import open_database
-    from preftune.feedback.kinds import kind_of, names_in
-    from preftune.feedback.tasks import extend, items_of, merged, together
+    from preftune.feedback.kinds import get_task_kind, split_names
+    from preftune.feedback.tasks import examples_to_items, extend_task, group_for_comparison, merge_by_prompt
 
-    kind_of(task)
+    get_task_kind(task)
     text = None if guideline is None else read_text(guideline)
     read = formats.read_prompts if task == "write" else formats.read
     ready = Path(tempfile.mkdtemp(prefix="preftune-"))
     image_problems: dict[str, str] = {}
     context.call_on_close(lambda: shutil.rmtree(ready, ignore_errors=True))
     tables = []
-    for file in sources(files):
-        table, problems = pictures.beside(file, ready)
+    for file in resolve_sources(files):
+        table, problems = pictures.resolve_local_images(file, ready)
         tables.append(table)
         image_problems |= problems
     try:
-        dataset = pictures.without_unseen(read(tables, images="named", **reading), image_problems)
+        dataset = pictures.drop_records_with_broken_images(read(tables, images="named", **reading), image_problems)
     except OnlyPrompts as error:
         fix = (
             "Let a model answer them: preftune feedback generate FILE --model MODEL. "
@@ -90,32 +90,35 @@ def add(
         )
         raise UserError(error.what, where=error.where, fix=fix) from None
     for line in dataset.account.lines():
-        say(line)
+        print_result(line)
     for line in dataset.losses():
-        say(line)
+        print_result(line)
     if gold:
         examples = list(dataset.examples)
     elif len(files) > 1:
-        examples = merged(dataset.examples)
+        examples = merge_by_prompt(dataset.examples)
     else:
-        examples = together(dataset.examples, task)
-    rows = list(items_of(examples, task))
+        examples = group_for_comparison(dataset.examples, task)
+    rows = list(examples_to_items(examples, task))
     if gold:
-        rows = [item._replace(gold=own_judgement(example, task)) for item, example in zip(rows, examples, strict=True)]
+        rows = [
+            item._replace(gold=build_gold_annotation(example, task))
+            for item, example in zip(rows, examples, strict=True)
+        ]
     all_options: dict[str, Any] = {
         "informative": informative,
         "strength": strength,
         "scale": scale,
         "comments": comments,
-        "attributes": names_in(attributes),
-        "labels": names_in(labels),
-        "categories": names_in(categories),
+        "attributes": split_names(attributes),
+        "labels": split_names(labels),
+        "categories": split_names(categories),
     }
     # An existing task keeps the settings that are not on the command line.
     options = {option: value for option, value in all_options.items() if _is_given(context, option)}
     engine = open_database(project)
-    pictures.store(engine, ready)
-    added = extend(
+    pictures.store_images(engine, ready)
+    added = extend_task(
         engine,
         name or task,
         task,
@@ -129,11 +132,11 @@ def add(
     line = plural("{n} question added to {project}", "{n} questions added to {project}", added.new, project)
     if added.known:
         line += t(", {n} were there already", added.known)
-    say(line + t("; {judges}.", per_item))
+    print_result(line + t("; {judges}.", per_item))
     if added.equal:
-        say(t("{n} left out: all answers are equal, so there is nothing to choose.", added.equal))
+        print_result(t("{n} left out: all answers are equal, so there is nothing to choose.", added.equal))
     if added.changed:
-        say(t("Changed for the whole task: {changed}.", ", ".join(added.changed)))
+        print_result(t("Changed for the whole task: {changed}.", ", ".join(added.changed)))
 
 
 def _is_given(context: typer.Context, option: str) -> bool:
@@ -157,19 +160,19 @@ def import_judgements(
     columns: options.Columns = None,
 ) -> None:
     """Import existing annotations: a table, Label Studio, Argilla, Potato, or any format that Preftune reads."""
-    require("sqlalchemy")
+    require_packages("sqlalchemy")
     from preftune.feedback import pictures
     from preftune.feedback.database import open_database
-    from preftune.feedback.importers.read import read_judgements
-    from preftune.feedback.imports import add_judged
+    from preftune.feedback.importers.read import read_annotation_files
+    from preftune.feedback.imports import import_annotations
 
     with tempfile.TemporaryDirectory(prefix="preftune-") as ready:
-        imported = read_judgements(files, limit, columns, Path(ready))
+        imported = read_annotation_files(files, limit, columns, Path(ready))
         engine = open_database(project)
-        pictures.store(engine, Path(ready))
+        pictures.store_images(engine, Path(ready))
     for line in (*imported.account.lines(), *imported.notes):
-        say(line)
-    new, known = add_judged(
+        print_result(line)
+    new, known = import_annotations(
         engine,
         name or Path(files[0]).resolve().name.partition(".")[0],
         imported.judged,
@@ -183,14 +186,14 @@ def import_judgements(
     if dropped:
         reasons = listed(t(reason) + f": {n}" for reason, n in dropped.most_common())
         parts.append(t("{n} left out ({reasons})", dropped.total(), reasons))
-    say(listed(parts) + t("; {n} read", len(imported.judged) + dropped.total()))
+    print_result(listed(parts) + t("; {n} read", len(imported.judged) + dropped.total()))
 
 
-def own_judgement(example: Example, kind: str) -> dict[str, Any]:
+def build_gold_annotation(example: Example, kind: str) -> dict[str, Any]:
     """Convert a record's ranks, scores or comparisons to the gold annotation of its item."""
-    from preftune.data.formats.order import ordering
+    from preftune.data.formats.order import response_quality_values
 
-    scores = [score for score in ordering(example) if score is not None]
+    scores = [score for score in response_quality_values(example) if score is not None]
     max_responses = 2 if kind == "pair" else 9
     if kind not in ("pair", "rank") or len(example.responses) > max_responses or len(scores) < len(example.responses):
         fix = "Give records with two ranked responses for --task pair, or up to nine for --task rank."
@@ -201,7 +204,7 @@ def own_judgement(example: Example, kind: str) -> dict[str, Any]:
     return {"ranks": [1 + sum(other > score for other in scores) for score in scores]}
 
 
-@options.reads_data
+@options.add_read_options
 def generate(
     questions: Annotated[
         list[str],
@@ -233,13 +236,13 @@ def generate(
     **reading: Any,
 ) -> None:
     """Sample answers to your questions from one or two models, for people to compare. An interrupted run resumes."""
-    require("sqlalchemy")
-    from preftune.cli.api.compare import names_of, sampled
-    from preftune.cli.api.data import dataset
+    require_packages("sqlalchemy")
+    from preftune.cli.api.compare import sample_answers_to_file, shorten_model_names
+    from preftune.cli.api.data import read_dataset
     from preftune.data import formats
     from preftune.evaluation.reports import side_by_side
     from preftune.feedback.database import open_database
-    from preftune.feedback.tasks import extend, items_of, merged, without_equal
+    from preftune.feedback.tasks import drop_identical_comparisons, examples_to_items, extend_task, merge_by_prompt
 
     count = n
     if not count:
@@ -251,28 +254,28 @@ def generate(
         raise UserError(
             "several answers to a question are all the same at temperature 0", where="--temperature", fix="Give 0.8."
         )
-    names = names_of(model)
-    prompts = dataset(questions, prompts=not second, **reading).examples
+    names = shorten_model_names(model)
+    prompts = read_dataset(questions, prompts=not second, **reading).examples
     examples: list[Example] = []
     if second:
         examples += prompts
         prompts = tuple(replace(example, responses=()) for example in prompts)
     engine = open_database(project)
-    side_by_side.write(output, names, prompts, finished=False)
+    side_by_side.write_side_by_side(output, names, prompts, finished=False)
     settings = {"n": count, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
     files = [
-        str(sampled(location, label, prompts, output / side_by_side.FOLDER, settings, precision))
+        str(sample_answers_to_file(location, label, prompts, output / side_by_side.ANSWERS_FOLDER, settings, precision))
         for location, label in zip(model, names, strict=True)
     ]
     examples += formats.read(files, on_error="skip").examples
-    pairs, equal = without_equal(items_of(merged(examples), "pair"), "pair")
+    pairs, equal = drop_identical_comparisons(examples_to_items(merge_by_prompt(examples), "pair"), "pair")
     if not pairs:
         raise UserError(
             "all answers to the same question are equal, so there is nothing to judge", fix="Raise --temperature."
         )
-    added = extend(engine, name, "pair", pairs, overlap=overlap)
+    added = extend_task(engine, name, "pair", pairs, overlap=overlap)
     left_out = t(", {n} left out, as both answers were equal", equal) if equal else ""
     line = plural(
         "{n} pair of answers added to {project}", "{n} pairs of answers added to {project}", added.new, project
     )
-    say(line + left_out + t(". Judge them: preftune app"))
+    print_result(line + left_out + t(". Judge them: preftune app"))

@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from preftune.cli.commands import command
-from preftune.cli.console import say
+from preftune.cli.console import print_result
 from preftune.errors import UserError
 from preftune.feedback.commands import PROJECT
-from preftune.feedback.requirements import require, require_port
+from preftune.feedback.requirements import require_free_port, require_packages
 from preftune.language import t
 
 if TYPE_CHECKING:
-    from preftune.feedback.app.speakers import Speaker
+    from preftune.feedback.app.speakers import ChatBackend
 
 
 @command("preftune app", "preftune app ./project --port 8080")
@@ -42,7 +42,7 @@ def app(
     ] = False,
 ) -> None:
     """Open the web app: people annotate responses, and a model is trained on their feedback."""
-    require("fastapi", "uvicorn", "sqlalchemy")
+    require_packages("fastapi", "uvicorn", "sqlalchemy")
     import ipaddress
     import shlex
     import sys
@@ -59,8 +59,8 @@ def app(
     if not local and certificate is None and not insecure_http:
         fix = "Give --certificate and --key, or --insecure-http if a proxy in front of it has HTTPS."
         raise UserError("passwords would travel unprotected", where=f"--host {host}", fix=fix)
-    speakers = _speakers(chat) if chat else {}
-    require_port(host, port)
+    speakers = _load_chat_backends(chat) if chat else {}
+    require_free_port(host, port)
     engine = open_database(project)
     # Pages display the command, and a database URL may contain a password.
     command = shlex.join(["preftune", *redact(sys.argv[1:])])
@@ -77,23 +77,23 @@ def app(
     url_host = f"[{host}]" if ":" in host else host
     address = f"{scheme}://{url_host}:{port}"
     names = site.names()
-    if people.first_admin(engine) is not None:
+    if people.find_first_admin(engine) is not None:
         if len(names) > 1:
             address += "/projects"
-        say(t("Open {address}", address))
+        print_result(t("Open {address}", address))
     else:
-        address = f"{address}/join/{people.invite_first(engine)}"
-        say(t("Open this link once to become the administrator:\n{address}", address))
+        address = f"{address}/join/{people.invite_first_admin(engine)}"
+        print_result(t("Open this link once to become the administrator:\n{address}", address))
     if local:
         for name in names:
             try:
                 network = site.app(name).state.network
                 if network.wanted:
-                    say(t("People in your network can judge at {address}", network.listen()[0]))
+                    print_result(t("People in your network can judge at {address}", network.listen()[0]))
             except UserError as error:
-                say(t("People in your network cannot judge: {error}", error))
+                print_result(t("People in your network cannot judge: {error}", error))
     elif not no_training:
-        say(t("Administrators can start trainings on this machine. To forbid it: --no-training"))
+        print_result(t("Administrators can start trainings on this machine. To forbid it: --no-training"))
     if local and not no_browser and _has_browser():
         threading.Thread(target=_open_browser, args=(host, port, address), daemon=True).start()
     uvicorn.run(
@@ -126,11 +126,11 @@ def _open_browser(host: str, port: int, address: str) -> None:
             return
 
 
-def _speakers(models: list[str]) -> dict[str, Speaker]:
+def _load_chat_backends(models: list[str]) -> dict[str, ChatBackend]:
     """Return the backends of the chat models, by name."""
-    from preftune.feedback.app.speakers import speaker
+    from preftune.feedback.app.speakers import get_backend
 
-    backends = dict(map(speaker, models))
+    backends = dict(map(get_backend, models))
     if len(backends) < max(2, len(models)):
         raise UserError(
             "two different models are needed", where="--chat", fix="Give --chat twice, with models of different names."
@@ -143,13 +143,13 @@ def demo(
     port: Annotated[int, typer.Option(min=1, max=65535, help="Port to listen on.")] = 8000,
 ) -> None:
     """Open the app with bundled responses and simulated annotators, to try it."""
-    require("fastapi", "uvicorn", "sqlalchemy")
+    require_packages("fastapi", "uvicorn", "sqlalchemy")
     from preftune.data import formats
-    from preftune.feedback.database import FILE, open_database
-    from preftune.feedback.demo import fill
+    from preftune.feedback.database import DATABASE_FILE, open_database
+    from preftune.feedback.demo import fill_demo_project
 
-    require_port("127.0.0.1", port)
-    if not (Path(project) / FILE).exists():
-        say(t("Making a project with simulated annotators in {project} ...", project))
-        fill(open_database(project), list(formats.read("sample:hh_pairs", limit=60).examples))
+    require_free_port("127.0.0.1", port)
+    if not (Path(project) / DATABASE_FILE).exists():
+        print_result(t("Making a project with simulated annotators in {project} ...", project))
+        fill_demo_project(open_database(project), list(formats.read("sample:hh_pairs", limit=60).examples))
     app(project, port=port)

@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli.console import progress_console, results_console, say
+from preftune.cli.console import print_result, progress_console, results_console
 from preftune.errors import UserError
 from preftune.feedback.commands import PROJECT, Project
-from preftune.feedback.requirements import require
+from preftune.feedback.requirements import require_packages
 from preftune.language import t
 
 Address = Annotated[str, typer.Option(help="Address at which people reach `preftune app`.")]
@@ -27,17 +27,17 @@ def invite(
     address: Address = "http://127.0.0.1:8000",
 ) -> None:
     """Invite annotators: print a single-use link for each."""
-    require("sqlalchemy")
+    require_packages("sqlalchemy")
     from preftune.feedback import people
-    from preftune.feedback.database import open_database, open_existing
+    from preftune.feedback.database import open_database, open_existing_database
 
     if role not in people.ROLES:
         raise UserError(
             t("there is no role called {name!r}", role), where="--role", fix=t("Use {roles}.", ", ".join(people.ROLES))
         )
     if again:
-        engine = open_existing(project)
-        known = {member.name: member.id for member in people.members(engine)}
+        engine = open_existing_database(project)
+        known = {member.name: member.id for member in people.list_members(engine)}
         unknown = [name for name in names if name not in known]
         if unknown:
             raise UserError(
@@ -45,26 +45,26 @@ def invite(
                 where=project,
                 fix=t("Known: {known}.", ", ".join(known) or t("nobody")),
             )
-        invitations = [people.invite_again(engine, known[name], days=days) for name in names]
+        invitations = [people.renew_invitation(engine, known[name], days=days) for name in names]
     else:
-        invitations = people.invite_all(open_database(project), names, role, days=days)
+        invitations = people.invite_people(open_database(project), names, role, days=days)
     for invitation in invitations:
-        say(f"{invitation.name}: {address.rstrip('/')}/join/{invitation.token}")
-    say(t("These links are shown only now."))
+        print_result(f"{invitation.name}: {address.rstrip('/')}/join/{invitation.token}")
+    print_result(t("These links are shown only now."))
 
 
 def show_people(
     project: Annotated[str, typer.Argument(help="Folder of the project, or a postgresql:// URL.")] = PROJECT,
 ) -> None:
     """List all accounts with their role and number of annotations."""
-    require("sqlalchemy")
+    require_packages("sqlalchemy")
     from rich.table import Table
 
-    from preftune.feedback.database import open_existing
-    from preftune.feedback.people import members
+    from preftune.feedback.database import open_existing_database
+    from preftune.feedback.people import list_members
 
     table = Table("name", "role", "judged", "skipped", "state")
-    for member in members(open_existing(project)):
+    for member in list_members(open_existing_database(project)):
         state = ""
         if member.disabled:
             state = t("withdrawn")
@@ -80,27 +80,27 @@ def token(
     revoke: Annotated[bool, typer.Option(help="Revoke the tokens with this name instead.")] = False,
 ) -> None:
     """Create a token for the HTTP API."""
-    require("sqlalchemy")
+    require_packages("sqlalchemy")
     from preftune.feedback import people
-    from preftune.feedback.database import open_existing
+    from preftune.feedback.database import open_existing_database
 
-    engine = open_existing(project)
+    engine = open_existing_database(project)
     if revoke:
-        valid = [entry for entry in people.all_tokens(engine) if entry.name == name and entry.revoked is None]
+        valid = [entry for entry in people.list_api_tokens(engine) if entry.name == name and entry.revoked is None]
         if not valid:
             raise UserError(t("there is no token called {name!r}", name), where=project)
         for entry in valid:
-            people.revoke_token(engine, entry.id, None)
-        say(t("The token {name} works no more.", name))
+            people.revoke_api_token(engine, entry.id, None)
+        print_result(t("The token {name} works no more.", name))
         return
-    admin = people.first_admin(engine)
+    admin = people.find_first_admin(engine)
     if admin is None:
         raise UserError(
             "the project has no administrator yet",
             where=project,
             fix="Run preftune app, and open the link that it prints.",
         )
-    say(people.create_token(engine, name, admin))
+    print_result(people.create_api_token(engine, name, admin))
     progress_console().print("Store it now: it is not shown again.")
 
 
@@ -110,27 +110,27 @@ def withdraw(
     runs: Annotated[Path, typer.Option(help="Folder of your runs.")] = Path("runs"),
 ) -> None:
     """Exclude an annotator's annotations, and list the models that were trained on them."""
-    require("sqlalchemy")
-    from preftune.data.lineage import affected_runs
+    require_packages("sqlalchemy")
+    from preftune.data.lineage import find_affected_runs
     from preftune.feedback import people
-    from preftune.feedback.database import open_existing, project_id
-    from preftune.feedback.people import members
+    from preftune.feedback.database import get_project_id, open_existing_database
+    from preftune.feedback.people import list_members
 
-    engine = open_existing(project)
-    known = {member.name: member for member in members(engine)}
+    engine = open_existing_database(project)
+    known = {member.name: member for member in list_members(engine)}
     if name not in known:
         raise UserError(
             t("there is no annotator called {name!r}", name),
             where=project,
             fix=t("Known: {known}.", ", ".join(known) or t("nobody")),
         )
-    people.set_disabled(engine, known[name].id, True, None)
-    affected = affected_runs(runs, project_id(engine), people.judgements_by(engine, known[name].id))
+    people.set_account_disabled(engine, known[name].id, True, None)
+    affected = find_affected_runs(runs, get_project_id(engine), people.get_annotation_ids_by(engine, known[name].id))
     summary = t("Models in {runs} to train again:", runs) if affected else t("No model in {runs} used them.", runs)
-    say(t("{name}'s {done} judgements count no more. ", name, known[name].done) + summary)
+    print_result(t("{name}'s {done} judgements count no more. ", name, known[name].done) + summary)
     for run in affected:
         if run.through:
             reason = t("uses the model of {run}", run.through)
         else:
             reason = t("learned from {n} of them", run.judgements)
-        say(t("  {run}: {about}", run.run, reason))
+        print_result(t("  {run}: {about}", run.run, reason))

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from preftune.cli.console import results_console, say
+from preftune.cli.console import print_result, results_console
 from preftune.errors import UserError
 from preftune.feedback.commands import PROJECT, Project
-from preftune.feedback.requirements import require
+from preftune.feedback.requirements import require_packages
 from preftune.language import listed, plural, t
 
 if TYPE_CHECKING:
     from rich.console import Console
 
-    from preftune.evaluation.ratings import Ladder
+    from preftune.evaluation.ratings import Leaderboard
     from preftune.feedback.report import ProjectReport
 
 
@@ -28,24 +28,28 @@ def report(
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
 ) -> None:
     """Show inter-annotator agreement, the model ranking, and length and position bias."""
-    require("sqlalchemy")
-    from preftune.feedback.database import open_existing, snapshot
-    from preftune.feedback.report import report as report_of
+    require_packages("sqlalchemy")
+    from preftune.feedback.database import open_existing_database, snapshot_database
+    from preftune.feedback.report import build_project_report as report_of
 
-    result = report_of(snapshot(open_existing(project)), task)
+    result = report_of(snapshot_database(open_existing_database(project)), task)
     if as_json:
-        say(json.dumps(result.to_json(), indent=2, ensure_ascii=False))
+        print_result(json.dumps(result.to_json(), indent=2, ensure_ascii=False))
     else:
-        _show(result)
+        _print_report(result)
 
 
-WIDE = 10
+MAX_INTERVAL_WIDTH = 10
 """A log-odds interval this wide is uninformative: 5 log-odds are 99.3%."""
-MEANS = {"ratings": "Mean ratings", "steps": "Steps that are right", "marked errors": "Marked errors in an answer"}
+MEAN_TITLES = {
+    "ratings": "Mean ratings",
+    "steps": "Steps that are right",
+    "marked errors": "Marked errors in an answer",
+}
 """The table title for each numeric measure of single responses."""
 
 
-def _show(result: ProjectReport) -> None:
+def _print_report(result: ProjectReport) -> None:
     console = results_console(markup=False)
     _print_summary(console, result)
     for ranking in result.rankings:
@@ -79,7 +83,7 @@ def _print_summary(console: Console, result: ProjectReport) -> None:
         )
 
 
-def _print_ladder(console: Console, ladder: Ladder) -> None:
+def _print_ladder(console: Console, ladder: Leaderboard) -> None:
     from rich.table import Table
 
     table = Table("rank", "model", "rating", "95% interval", "judgements", title="Which model people prefer")
@@ -92,7 +96,7 @@ def _print_ladder(console: Console, ladder: Ladder) -> None:
     console.print(table)
     for effect in ladder.effects:
         name = t(effect.name)
-        if effect.high - effect.low < WIDE:
+        if effect.high - effect.low < MAX_INTERVAL_WIDTH:
             console.print(
                 t(
                     "{name}: {value:+.2f} log-odds ({low:+.2f} to {high:+.2f})",
@@ -115,7 +119,7 @@ def _format_interval(low: float, high: float) -> str:
 def _print_means(console: Console, result: ProjectReport) -> None:
     from rich.table import Table
 
-    for measure, title in MEANS.items():
+    for measure, title in MEAN_TITLES.items():
         table = Table("answers", "attribute", "mean", "95% interval", "judgements", title=title)
         for mean in result.means:
             if mean.about == measure:
@@ -203,32 +207,36 @@ def export(
     packages = ["sqlalchemy"]
     if output.suffix.lower() == ".xlsx":
         packages.append("xlsxwriter")
-    require(*packages)
+    require_packages(*packages)
     from preftune.data import formats
     from preftune.feedback import pictures
-    from preftune.feedback.database import open_existing, snapshot
-    from preftune.feedback.export import aggregate_of, records_of, write_judgements
+    from preftune.feedback.database import open_existing_database, snapshot_database
+    from preftune.feedback.export import build_training_records, parse_aggregation, write_annotation_table
 
-    aggregation = aggregate_of(aggregate, "--aggregate")
-    engine = open_existing(project)
+    aggregation = parse_aggregation(aggregate, "--aggregate")
+    engine = open_existing_database(project)
     if output.suffix.lower() in (".csv", ".xlsx"):
         if (aggregation, to, own_answers) != ("soft", "preftune", False):
-            say(t("A table has every judgement as it is: --aggregate, --to and --own-answers change nothing in it."))
-        count = write_judgements(engine, str(output), task or "", newest_guideline)
-        say(plural("{n} judgement in {output}", "{n} judgements in {output}", count, output))
+            print_result(
+                t("A table has every judgement as it is: --aggregate, --to and --own-answers change nothing in it.")
+            )
+        count = write_annotation_table(engine, str(output), task or "", newest_guideline)
+        print_result(plural("{n} judgement in {output}", "{n} judgements in {output}", count, output))
         return
-    records, unused = records_of(snapshot(engine), task, aggregation, own_answers, newest_guideline)
+    records, unused = build_training_records(
+        snapshot_database(engine), task, aggregation, own_answers, newest_guideline
+    )
     if not records:
         raise UserError(
             "there is nothing to export yet", where=project, fix="Judge some questions first: preftune app."
         )
     written = formats.write(records, output, to)
-    pictures.write(engine, records, output.parent)
-    say(plural("{n} record in {output}", "{n} records in {output}", len(records), output))
+    pictures.export_images(engine, records, output.parent)
+    print_result(plural("{n} record in {output}", "{n} records in {output}", len(records), output))
     for line in (*written.losses(), *written.notices):
-        say(line)
+        print_result(line)
     for reason, count in unused.items():
-        say(plural("{n} judgement not used: {reason}", "{n} judgements not used: {reason}", count, reason))
+        print_result(plural("{n} judgement not used: {reason}", "{n} judgements not used: {reason}", count, reason))
 
 
 def backup(
@@ -238,11 +246,11 @@ def backup(
     project: Project = PROJECT,
 ) -> None:
     """Back up the whole project to a file, even while it is in use. To restore it, open it: preftune app FILE."""
-    require("sqlalchemy")
-    from preftune.feedback.database import open_existing
-    from preftune.feedback.known import back_up
+    require_packages("sqlalchemy")
+    from preftune.feedback.database import open_existing_database
+    from preftune.feedback.known import back_up_project
 
-    documents = back_up(open_existing(project), output)
-    say(t("The project is in {output}. To open it: preftune app {output}", output))
+    documents = back_up_project(open_existing_database(project), output)
+    print_result(t("The project is in {output}. To open it: preftune app {output}", output))
     if documents:
-        say(t("Its documents are in {folder}: keep both together.", documents))
+        print_result(t("Its documents are in {folder}: keep both together.", documents))

@@ -8,15 +8,15 @@ from typing import Annotated
 import typer
 from rich.table import Table
 
-from preftune.cli.commands import Commands, examples
-from preftune.cli.console import results_console, say
+from preftune.cli.commands import CommandGroup, format_examples
+from preftune.cli.console import print_result, results_console
 from preftune.feedback.jobs import listing
 from preftune.language import t
 
-app = Commands(
+app = CommandGroup(
     no_args_is_help=True,
     help="List, stop or resume training runs and other long jobs, including those started in the web app.",
-    epilog=examples("preftune runs list", "preftune runs stop model-1", "preftune runs continue model-1"),
+    epilog=format_examples("preftune runs list", "preftune runs stop model-1", "preftune runs continue model-1"),
 )
 
 Name = Annotated[
@@ -28,9 +28,9 @@ Folder = Annotated[Path, typer.Option("--runs", help="Folder of the runs.")]
 @app.command("list")
 def show(runs: Folder = Path("runs")) -> None:
     """List all runs, most recently active first."""
-    entries = listing.entries(runs)
+    entries = listing.list_run_entries(runs)
     if not entries:
-        return say(t("There are no runs in {runs}.", runs))
+        return print_result(t("There are no runs in {runs}.", runs))
     table = Table("name", "state", "started", "progress")
     for entry in entries:
         progress = entry.job.progress if entry.job else None
@@ -46,12 +46,12 @@ def show(runs: Folder = Path("runs")) -> None:
 @app.command()
 def stop(name: Name, runs: Folder = Path("runs")) -> None:
     """Ask a run to save and stop, as Ctrl-C does. A second request ends it immediately."""
-    listing.stop(listing.entry(runs, name))
-    say(t("{name} saves and ends.", name))
+    listing.stop_entry(listing.find_run_entry(runs, name))
+    print_result(t("{name} saves and ends.", name))
 
 
 @app.command("continue")
 def go_on(name: Name, runs: Folder = Path("runs")) -> None:
     """Resume a stopped, failed or crashed job in the background."""
-    listing.go_on(listing.entry(runs, name))
-    say(t("{name} goes on.", name))
+    listing.resume_entry(listing.find_run_entry(runs, name))
+    print_result(t("{name} goes on.", name))

@@ -9,9 +9,9 @@ import typer
 
 from preftune.cli import options
 from preftune.cli.commands import command
-from preftune.config.missing import must_exist
+from preftune.config.missing import check_paths_exist
 from preftune.errors import UserError
-from preftune.feedback.requirements import require, require_port
+from preftune.feedback.requirements import require_free_port, require_packages
 from preftune.language import t
 
 
@@ -31,59 +31,61 @@ def serve(
     facts: options.Facts = None,
 ) -> None:
     """Serve models through a local OpenAI-compatible API, or serve a reward model's scores to a training run."""
-    must_exist(model=models)
-    require("fastapi", "uvicorn")
-    require_port("127.0.0.1", port)
+    check_paths_exist(model=models)
+    require_packages("fastapi", "uvicorn")
+    require_free_port("127.0.0.1", port)
     import uvicorn
 
-    from preftune.cli.console import say
-    from preftune.config.model_name import hub_name
-    from preftune.data.facts import open_facts
+    from preftune.cli.console import print_result
+    from preftune.config.model_name import resolve_hub_id
+    from preftune.data.facts import open_retriever
     from preftune.feedback.app.serve import create_api
     from preftune.feedback.app.speakers import LocalModel
-    from preftune.models.load import is_reward_model, locate
-    from preftune.runs.card import final_model
-    from preftune.runs.other_programs import name_of, ways
+    from preftune.models.load import is_reward_model, locate_model
+    from preftune.runs.card import resolve_final_model
+    from preftune.runs.other_programs import build_usage_examples, portable_model_name
 
     retriever = None
     if facts:
-        retriever = open_facts(facts)
+        retriever = open_retriever(facts)
     if retriever:
         for notice in retriever.notices:
-            say(notice)
+            print_result(notice)
     locations = []
     for model in models:
         path = Path(model).expanduser()
-        locations.append(str(final_model(path)) if path.is_dir() else model)
-    reward_models = [location for location in locations if is_reward_model(locate(location))]
+        locations.append(str(resolve_final_model(path)) if path.is_dir() else model)
+    reward_models = [location for location in locations if is_reward_model(locate_model(location))]
     if len(reward_models) > 1:
         raise UserError(
             "a server answers with one reward model", where=reward_models[1], fix="Serve each at a --port of its own."
         )
     policies = [location for location in locations if location not in reward_models]
-    names = [name_of(location) for location in policies]
+    names = [portable_model_name(location) for location in policies]
     if len(set(names)) < len(names):
-        names = [name_of(location, letters=r"\w") for location in policies]  # keep the letters of every script
+        names = [
+            portable_model_name(location, letters=r"\w") for location in policies
+        ]  # keep the letters of every script
     served = {name: LocalModel(location) for name, location in zip(names, policies, strict=True)}
     if len(served) < len(policies):
         raise UserError("two models have the same name", where="RUN", fix="Give models in folders of different names.")
     if served:
-        say(
+        print_result(
             t(
                 "Models: {names}\nAddress for OpenAI clients, with any key: http://127.0.0.1:{port}/v1",
                 ", ".join(served),
                 port,
             )
         )
-        first_model = hub_name(policies[0]) or policies[0]
-        vllm = next(way for way in ways(first_model, next(iter(served))) if way.name == "vLLM")
+        first_model = resolve_hub_id(policies[0]) or policies[0]
+        vllm = next(way for way in build_usage_examples(first_model, next(iter(served))) if way.name == "vLLM")
         command = vllm.commands.partition("\n")[0]
-        say(t("Each model is loaded at its first question. For many users at once: {command}", command))
+        print_result(t("Each model is loaded at its first question. For many users at once: {command}", command))
     judge = None
     if reward_models:
         from preftune.cli.api.models import load_reward
 
         judge = load_reward(reward_models[0]).opened.judge
-        say(t("Rewards for training, also with OpenRLHF: judge=http://127.0.0.1:{port}/get_reward", port))
+        print_result(t("Rewards for training, also with OpenRLHF: judge=http://127.0.0.1:{port}/get_reward", port))
     api = create_api(served, judge, retriever)
     uvicorn.run(api, host="127.0.0.1", port=port, log_level="warning", server_header=False)

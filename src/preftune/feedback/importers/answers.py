@@ -8,42 +8,42 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from preftune.data.dataset import Account, Dropped
-from preftune.data.formats.reader import SampledRows, account
-from preftune.data.formats.recognise import Reading, reading
-from preftune.data.formats.turns import response_of
+from preftune.data.dataset import ColumnUsage, DroppedRow
+from preftune.data.formats.reader import SampledRows, audit_columns
+from preftune.data.formats.recognise import Reading, detect_reading
+from preftune.data.formats.turns import parse_response
 from preftune.data.reasons import RowError
-from preftune.data.tables.models import is_model
-from preftune.data.tables.names import column_names, plain_name, read_name
-from preftune.data.tables.reading import side_by_side
+from preftune.data.tables.models import is_model_column
+from preftune.data.tables.names import column_names, normalise_name, parse_column_name
+from preftune.data.tables.reading import find_side_by_side_columns
 from preftune.data.tables.values import is_missing
-from preftune.data.tables.verdicts import best, is_both_bad, is_skip
+from preftune.data.tables.verdicts import is_both_bad, is_skip, parse_winner
 from preftune.errors import UserError
-from preftune.feedback.judgements import Judgement
+from preftune.feedback.judgements import Annotation
 from preftune.feedback.new_items import Item
 from preftune.language import t
 
-Outcome = Judgement | str
+ImportOutcome = Annotation | str
 """An annotation, or the reason why an answer was dropped."""
 SKIPPED = "skipped"
-OTHER = "answers to other questions"
+OTHER_QUESTION = "answers to other questions"
 _SIDES = {"left", "right"}
-_MARK = re.compile(r"(\d+|(?<![^\W\d_])[a-h]|left|right)$", re.IGNORECASE)
+_RESPONSE_SUFFIX = re.compile(r"(\d+|(?<![^\W\d_])[a-h]|left|right)$", re.IGNORECASE)
 
 
-def mark(name: str) -> str:
+def get_response_suffix(name: str) -> str:
     """Return the suffix that distinguishes the names of responses: `1` for `txt-1`, `b` for `answer_b`."""
-    match = _MARK.search(name)
+    match = _RESPONSE_SUFFIX.search(name)
     return match[1].lower() if match else ""
 
 
 @contextmanager
-def as_exported(tool: str, where: str) -> Iterator[None]:
+def report_malformed_export(tool: str, where: str) -> Iterator[None]:
     """Turn errors from a malformed export (edited, or from another version of the tool) into a one-line UserError."""
     try:
         yield
     except UserError as error:
-        raise Unclear(error.what, where=error.where, fix=error.fix) from None
+        raise AmbiguousAnnotationError(error.what, where=error.where, fix=error.fix) from None
     except (AttributeError, IndexError, KeyError, TypeError, ValueError) as error:
         what = t(
             "something is missing or changed in this export of {tool} ({kind}: {error})",
@@ -54,15 +54,15 @@ def as_exported(tool: str, where: str) -> Iterator[None]:
         raise UserError(what, where=where, fix="Export it again, and import the file as it is.") from error
 
 
-class Told(NamedTuple):
+class ImporterResult(NamedTuple):
     """What an importer read: all outcomes, the column mapping, and notes for the user."""
 
-    outcomes: list[Outcome]
-    account: Account
+    outcomes: list[ImportOutcome]
+    account: ColumnUsage
     notes: tuple[str, ...] = ()
 
 
-class Content(NamedTuple):
+class AnnotatedContent(NamedTuple):
     """An annotated prompt with its responses, and the names by which the tool's answers refer to them."""
 
     prompt: Any
@@ -78,9 +78,9 @@ class Content(NamedTuple):
         column = self._find_column(str(said))
         if column is not None:
             return column
-        known, _ = side_by_side(self.names)
-        names = tuple(known) if tuple(known.values()) == self.names else tuple(map(plain_name, self.names))
-        return best(said, names, self.texts, self.models)
+        known, _ = find_side_by_side_columns(self.names)
+        names = tuple(known) if tuple(known.values()) == self.names else tuple(map(normalise_name, self.names))
+        return parse_winner(said, names, self.texts, self.models)
 
     def about(self, name: str) -> int | None:
         """Return the number of the response that an object or question, such as `txt-2` or `quality_b`, refers to."""
@@ -89,7 +89,7 @@ class Content(NamedTuple):
         column = self._find_column(name)
         if column is not None:
             return column
-        suffix = mark(name)
+        suffix = get_response_suffix(name)
         if not suffix:
             return None
         try:
@@ -98,13 +98,13 @@ class Content(NamedTuple):
             return None
 
     def _find_column(self, name: str) -> int | None:
-        wanted = plain_name(name)
-        return next((number for number, column in enumerate(self.names) if plain_name(column) == wanted), None)
+        wanted = normalise_name(name)
+        return next((number for number, column in enumerate(self.names) if normalise_name(column) == wanted), None)
 
     def attribute(self, question: str) -> str:
         """Return the attribute that a question rates: `quality` for `quality_b` if there are several responses."""
         if len(self.texts) > 1:
-            question = _MARK.sub("", question).rstrip(" _-")
+            question = _RESPONSE_SUFFIX.sub("", question).rstrip(" _-")
         return question or "rating"
 
     def item(self, *numbers: int) -> Item:
@@ -117,36 +117,36 @@ class ToolAnswer(NamedTuple):
 
     where: str
     question: str
-    content: Content
+    content: AnnotatedContent
     annotator: str
     said: Any
     seconds: float | None = None
     time: float | None = None
 
-    def judged(self, kind: str, value: Mapping[str, Any], *numbers: int) -> Judgement:
+    def judged(self, kind: str, value: Mapping[str, Any], *numbers: int) -> Annotation:
         """Build an annotation of the responses with these numbers, or of all responses."""
-        return Judgement(
+        return Annotation(
             kind, self.content.item(*numbers), self.annotator, value, self.seconds, self.time, self.question
         )
 
-    def ranked(self, ranks: Sequence[float]) -> Judgement:
+    def ranked(self, ranks: Sequence[float]) -> Annotation:
         """Build a ranking of all responses, where 1 is the best. A ranking of two responses becomes a pair."""
         if len(ranks) == 2:
-            return self.judged("pair", pair(None if ranks[0] == ranks[1] else int(ranks[1] < ranks[0])))
+            return self.judged("pair", make_pair_value(None if ranks[0] == ranks[1] else int(ranks[1] < ranks[0])))
         return self.judged("rank", {"ranks": [1 + sorted(set(ranks)).index(rank) for rank in ranks]})
 
-    def in_order(self, levels: Sequence[Sequence[str]]) -> Outcome:
+    def in_order(self, levels: Sequence[Sequence[str]]) -> ImportOutcome:
         """Build a ranking from response names listed from best to worst. Names on the same level are tied."""
         try:
             ranks = {self.content.which(name): float(place) for place, names in enumerate(levels) for name in names}
         except RowError:
-            return OTHER
+            return OTHER_QUESTION
         count = len(self.content.texts)
         if ranks.keys() != set(range(count)) or count < 2:
             return "rankings without all responses"
         return self.ranked([ranks[number] for number in range(count)])
 
-    def rated(self, points: Mapping[tuple[int, str], float]) -> Outcome:
+    def rated(self, points: Mapping[tuple[int, str], float]) -> ImportOutcome:
         """Build a rating from scores that are keyed by response number and attribute."""
         numbers = sorted({number for number, _ in points})
         attributes = list(dict.fromkeys(name for _, name in points))
@@ -158,22 +158,22 @@ class ToolAnswer(NamedTuple):
         return self.judged("rate", {"scores": scores}, *numbers)
 
 
-class Unclear(UserError):
+class AmbiguousAnnotationError(UserError):
     """The data contains annotations, but their meaning is ambiguous."""
 
 
-def unclear(question: str, said: Any, where: str) -> Unclear:
+def make_ambiguous_verdict_error(question: str, said: Any, where: str) -> AmbiguousAnnotationError:
     """Build the error for a verdict that names no response."""
     fix = "Write a, b, tie or both_bad; nothing where nobody judged."
-    return Unclear(t("the {question} is {said!r}", question, str(said)[:60]), where=where, fix=fix)
+    return AmbiguousAnnotationError(t("the {question} is {said!r}", question, str(said)[:60]), where=where, fix=fix)
 
 
-def pair(winner: int | None, strength: float | None = None, both_bad: bool = False) -> dict[str, Any]:
+def make_pair_value(winner: int | None, strength: float | None = None, both_bad: bool = False) -> dict[str, Any]:
     """Build the value of a pairwise annotation."""
     return {"winner": winner, "both_bad": both_bad, "strength": strength}
 
 
-def in_words(answers: Iterable[ToolAnswer], *, compare: bool = False) -> Iterator[Outcome]:
+def parse_word_answers(answers: Iterable[ToolAnswer], *, compare: bool = False) -> Iterator[ImportOutcome]:
     """Parse answers that are words, such as `Response A` or `tie`.
 
     Unless `compare` is set, a question is treated as unrelated if none of its answers names a response.
@@ -184,28 +184,28 @@ def in_words(answers: Iterable[ToolAnswer], *, compare: bool = False) -> Iterato
     for answer in answers:
         by_question[answer.question].append(answer)
     for group in by_question.values():
-        values = [_verdict(answer) for answer in group]
+        values = [_parse_verdict(answer) for answer in group]
         has_winner = any(isinstance(value, Mapping) and value["winner"] is not None for value in values)
         if not compare and not has_winner:
-            yield from (SKIPPED if is_missing(answer.said) else OTHER for answer in group)
+            yield from (SKIPPED if is_missing(answer.said) else OTHER_QUESTION for answer in group)
             continue
         for answer, value in zip(group, values, strict=True):
             if value is None:
-                raise unclear(answer.question, answer.said, answer.where)
+                raise make_ambiguous_verdict_error(answer.question, answer.said, answer.where)
             yield value if isinstance(value, str) else answer.judged("pair", value)
 
 
-def _verdict(answer: ToolAnswer) -> dict[str, Any] | str | None:
+def _parse_verdict(answer: ToolAnswer) -> dict[str, Any] | str | None:
     """Return a pair's value, the reason why there is none, or None if the answer is about something else."""
     if is_skip(answer.said):
         return SKIPPED
-    names_screen_side = plain_name(str(answer.said)) in _SIDES and not any(
-        plain_name(name).endswith(tuple(_SIDES)) for name in answer.content.names
+    names_screen_side = normalise_name(str(answer.said)) in _SIDES and not any(
+        normalise_name(name).endswith(tuple(_SIDES)) for name in answer.content.names
     )
     if len(answer.content.texts) != 2 or names_screen_side:  # the sides may have been shuffled
         return None
     try:
-        return pair(answer.content.which(answer.said), both_bad=is_both_bad(answer.said))
+        return make_pair_value(answer.content.which(answer.said), both_bad=is_both_bad(answer.said))
     except RowError:
         return None
 
@@ -215,40 +215,42 @@ def _verdict(answer: ToolAnswer) -> dict[str, Any] | str | None:
 Row = Mapping[str, Any]
 
 
-class Contents:
+class ContentReader:
     """Reads the annotated content from the rows of one project, and records what each column was used for."""
 
     def __init__(self, rows: Sequence[Row], columns: Mapping[str, str], responses: Sequence[str] = ()) -> None:
         """`columns` is the user's mapping. `responses` are columns from the tool's settings; one may hold a list."""
         self._rows = rows
-        self._columns = {field: column for field, column in columns.items() if not _is_response(field)}
-        self._responses = tuple(column for field, column in columns.items() if _is_response(field)) or tuple(responses)
+        self._columns = {field: column for field, column in columns.items() if not _is_response_column(field)}
+        self._responses = tuple(column for field, column in columns.items() if _is_response_column(field)) or tuple(
+            responses
+        )
         self._prompts: Reading | None = None
         self._used: dict[str, str] = {}
 
-    def of(self, row: Row, where: str) -> Content:
+    def of(self, row: Row, where: str) -> AnnotatedContent:
         """Read a row. The prompt is empty if just this row lacks one. Raises UserError if no column is the prompt."""
         names, texts, models = self._find_responses(row)
-        return Content(self._read_prompt(row, where), names, texts, models)
+        return AnnotatedContent(self._read_prompt(row, where), names, texts, models)
 
-    def account(self) -> Account:
+    def account(self) -> ColumnUsage:
         """Return which columns were used for what, and which were ignored."""
         used = dict(self._used)
         if self._prompts is not None:
             sample = SampledRows(map(self._drop_responses, self._rows))
-            used = {**account(self._prompts, sample, responses=False).used, **used}
+            used = {**audit_columns(self._prompts, sample, responses=False).used, **used}
         all_columns = dict.fromkeys(name for row in self._rows for name in row)
-        return Account(used, tuple(name for name in all_columns if name not in used))
+        return ColumnUsage(used, tuple(name for name in all_columns if name not in used))
 
     def _find_responses(self, row: Row) -> tuple[tuple[str, ...], tuple[str, ...], tuple[str | None, ...]]:
         """Return the names, texts and models of a row's responses."""
-        by_plain_name = {plain_name(name): name for name in reversed(list(row))}
+        by_plain_name = {normalise_name(name): name for name in reversed(list(row))}
         list_columns = self._responses[:1] or [by_plain_name.get(name, "") for name in column_names("responses")]
         for column in list_columns:
-            if _is_list(row.get(column)):
+            if _is_response_list(row.get(column)):
                 self._used[column] = "responses"
-                return _listed(row[column])
-        responses, models = side_by_side(tuple(row))
+                return _read_response_list(row[column])
+        responses, models = find_side_by_side_columns(tuple(row))
         names = tuple(name for name in self._responses if name in row) or tuple(responses.values())
         if names:
             model_columns = {column: models.get(side) for side, column in responses.items()}
@@ -267,57 +269,59 @@ class Contents:
             model = None
             if column:
                 model = row[column]
-            elif is_model(name):
+            elif is_model_column(name):
                 model = name
             models.append(None if is_missing(model) else str(model).strip())
-        return tuple(names), tuple(_response(row[name]) for name in names), tuple(models)
+        return tuple(names), tuple(_get_response_text(row[name]) for name in names), tuple(models)
 
     def _read_prompt(self, row: Row, where: str) -> Any:
         """Read the prompt with the same format detection as for any other data."""
         if self._prompts is None:
             first = [self._drop_responses(row) for row in self._rows[:20]]
             try:
-                self._prompts = reading(first, where, chosen=None, columns=self._columns or None, prompts=True)
+                self._prompts = detect_reading(first, where, chosen=None, columns=self._columns or None, prompts=True)
             except UserError as error:
                 if self._columns:
                     raise error from None
                 fix = "Say which one it is: --columns '{prompt: COLUMN}'"
                 raise UserError(t("no prompt among the columns {row}", ", ".join(row)), where=where, fix=fix) from None
         record = self._prompts.record(self._drop_responses(row), responses=False)
-        return "" if isinstance(record, Dropped) else record.plain_prompt
+        return "" if isinstance(record, DroppedRow) else record.plain_prompt
 
     def _drop_responses(self, row: Row) -> Row:
         """Return the row without its response and model columns."""
         return {
             name: value
             for name, value in row.items()
-            if name not in self._used and not _is_response(name) and plain_name(name) not in column_names("response")
+            if name not in self._used
+            and not _is_response_column(name)
+            and normalise_name(name) not in column_names("response")
         }
 
 
-def _is_response(name: str) -> bool:
+def _is_response_column(name: str) -> bool:
     """Return whether a column with this name holds one of several responses."""
-    parsed = read_name(name)
+    parsed = parse_column_name(name)
     return bool(parsed.side) and parsed.role in ("response", "text")
 
 
-def _response(value: Any) -> str:
+def _get_response_text(value: Any) -> str:
     """Return the text of a response cell, or an empty string if it has none."""
     if isinstance(value, int | float):
         value = str(value)
     try:
-        return response_of(value).text
+        return parse_response(value).text
     except RowError:
         return ""
 
 
-def _is_list(value: Any) -> bool:
+def _is_response_list(value: Any) -> bool:
     if not isinstance(value, list) or not value:
         return False
-    return all(_text(item) is not None for item in value)
+    return all(_get_entry_text(item) is not None for item in value)
 
 
-def _text(item: Any) -> str | None:
+def _get_entry_text(item: Any) -> str | None:
     """Return the text of a list entry, which may be an object as in a list of search results."""
     if isinstance(item, str):
         return item
@@ -328,9 +332,9 @@ def _text(item: Any) -> str | None:
     return None
 
 
-def _listed(items: Sequence[Any]) -> Any:
+def _read_response_list(items: Sequence[Any]) -> Any:
     """Return the names, texts and models of a list of responses."""
     objects = [item if isinstance(item, Mapping) else {} for item in items]
     names = tuple(str(item.get("id", number)) for number, item in enumerate(objects, 1))
     models = tuple(str(item["model"]) if item.get("model") else None for item in objects)
-    return names, tuple(_text(item) or "" for item in items), models
+    return names, tuple(_get_entry_text(item) or "" for item in items), models

@@ -13,11 +13,11 @@ from ruamel.yaml.error import YAMLError
 
 from preftune.errors import UserError
 
-ENDINGS = (".xml", ".yaml", ".yml")
+SETTINGS_SUFFIXES = (".xml", ".yaml", ".yml")
 
 
 @dataclass(slots=True)
-class Settings:
+class ToolSettings:
     """The parsed settings of a tool's project."""
 
     objects: dict[str, str] = field(default_factory=dict)
@@ -29,13 +29,13 @@ class Settings:
     """The user's column mapping, such as `{"prompt": "topic"}`."""
 
 
-def read_settings(files: Sequence[Path], columns: Mapping[str, str]) -> Settings:
+def read_tool_settings(files: Sequence[Path], columns: Mapping[str, str]) -> ToolSettings:
     """Parse settings files. Raises UserError if one cannot be read."""
-    settings = Settings(columns=columns)
+    settings = ToolSettings(columns=columns)
     for file in files:
         text = file.read_text(encoding="utf-8-sig")
         if file.suffix.lower() == ".xml":
-            _Page(settings).feed(text)
+            _LabelingConfigParser(settings).feed(text)
             continue
         try:
             document = YAML(typ="safe", pure=True).load(text)
@@ -46,10 +46,10 @@ def read_settings(files: Sequence[Path], columns: Mapping[str, str]) -> Settings
     return settings
 
 
-class _Page(HTMLParser):
+class _LabelingConfigParser(HTMLParser):
     """Parses the tags of a labeling configuration. Unlike an XML parser, it does not expand custom entities."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: ToolSettings) -> None:
         super().__init__()
         self._settings = settings
 

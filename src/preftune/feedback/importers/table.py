@@ -10,44 +10,55 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from preftune.data.dataset import Account, Dropped, ReadAs
-from preftune.data.formats.dialogues import joined_turns
+from preftune.data.dataset import ColumnUsage, DroppedRow, ReadAs
+from preftune.data.formats.dialogues import join_related_rows
 from preftune.data.formats.files import SourceRow
-from preftune.data.formats.identity import about_rankings, ranked_together
-from preftune.data.formats.reader import SampledRows, account
-from preftune.data.formats.recognise import Reading, reading
-from preftune.data.formats.several import published_columns
-from preftune.data.reasons import RowError, meaning
+from preftune.data.formats.identity import describe_rankings, merge_ranked_rows
+from preftune.data.formats.reader import SampledRows, audit_columns
+from preftune.data.formats.recognise import Reading, detect_reading
+from preftune.data.formats.several import find_published_layout
+from preftune.data.reasons import RowError, get_reason_meaning
 from preftune.data.records import Example
 from preftune.data.tables.columns import Columns
-from preftune.data.tables.models import model_of
-from preftune.data.tables.names import plain_name
-from preftune.data.tables.people import ABOUT_PEOPLE, AboutPeople, about_people, people_in
+from preftune.data.tables.models import get_model_name
+from preftune.data.tables.names import normalise_name
+from preftune.data.tables.people import (
+    ANNOTATOR_FIELDS,
+    AnnotatorColumns,
+    find_annotator_columns,
+    find_per_annotator_columns,
+)
 from preftune.data.tables.questions import Note
-from preftune.data.tables.reading import as_votes, questions_in
-from preftune.data.tables.values import structure
+from preftune.data.tables.reading import find_form_questions, form_row_to_votes
+from preftune.data.tables.values import parse_structured_text
 from preftune.data.tables.verdicts import is_both_bad, is_skip
 from preftune.errors import UserError
-from preftune.feedback.importers.answers import SKIPPED, Outcome, Told, pair, unclear
-from preftune.feedback.judgements import UNKNOWN, Judgement
-from preftune.feedback.new_items import Item, digest
-from preftune.feedback.pictures import shown
+from preftune.feedback.importers.answers import (
+    SKIPPED,
+    ImporterResult,
+    ImportOutcome,
+    make_ambiguous_verdict_error,
+    make_pair_value,
+)
+from preftune.feedback.judgements import UNKNOWN_ANNOTATOR, Annotation
+from preftune.feedback.new_items import Item, hash_item
+from preftune.feedback.pictures import to_stored_prompt
 from preftune.language import t
 
-_ROWS = 20
-_STATUS = ("AssignmentStatus", "ASSIGNMENT:status")
-_ANSWERS = "Answer.taskAnswers"
+_SAMPLE_ROWS = 20
+_STATUS_COLUMNS = ("AssignmentStatus", "ASSIGNMENT:status")
+_FORM_ANSWERS_COLUMN = "Answer.taskAnswers"
 """The column that `<crowd-form>` templates write: `[{"better": {"a": true, "b": false}}]`."""
 REJECTED = "work that the requester rejected"
-BY_YES_OR_NO = "judged by yes or no alone"
-_NOBODY = Note(
+BINARY_LABELS_ONLY = "judged by yes or no alone"
+_NO_ANNOTATOR_NOTE = Note(
     "Nothing says who judged, so several judgements of an item count as those of different people. "
     "If a column has their names, add --columns '{annotator: COLUMN}'.",
     {"annotator": "COLUMN"},
 )
 
 
-class _Row(NamedTuple):
+class _ParsedRow(NamedTuple):
     """A parsed row: a record with its annotator, and details of the annotation."""
 
     example: Example
@@ -56,62 +67,68 @@ class _Row(NamedTuple):
     time: float | None
 
 
-def read_table(rows: Sequence[SourceRow], where: str, columns: Columns, read_as: ReadAs | None = None) -> Told:
+def read_annotation_table(
+    rows: Sequence[SourceRow], where: str, columns: Columns, read_as: ReadAs | None = None
+) -> ImporterResult:
     """Read the annotations in one file's rows. Responses in a conversation are prefixed with its earlier turns.
 
     `columns` is the user's mapping, as for `formats.read`, and `read_as` is how that function read the file.
 
     Raises UserError if a verdict names no response.
     """
-    accepted, rejected = _accepted(rows)
+    accepted, rejected = _drop_rejected_work(rows)
     layout = None
     if read_as and accepted == rows:
         layout = Reading.from_json(read_as["reading"])
-    joined, notes = joined_turns(iter(accepted), columns, every=True)
-    result = _read(list(joined), where, columns, layout)
+    joined, notes = join_related_rows(iter(accepted), columns, every=True)
+    result = _read_rows(list(joined), where, columns, layout)
     result.outcomes.extend([REJECTED] * rejected)
     return result._replace(notes=(*notes, *result.notes))
 
 
-def _read(rows: Sequence[SourceRow], where: str, columns: Columns, layout: Reading | None = None) -> Told:
+def _read_rows(
+    rows: Sequence[SourceRow], where: str, columns: Columns, layout: Reading | None = None
+) -> ImporterResult:
     valid_rows = [row.row for row in rows if isinstance(row.row, Mapping)]
     if not valid_rows:
-        return Told([meaning(row.row.reason) for row in rows], Account())
-    survey_questions = questions_in(valid_rows[0])
+        return ImporterResult([get_reason_meaning(row.row.reason) for row in rows], ColumnUsage())
+    survey_questions = find_form_questions(valid_rows[0])
     if survey_questions:
         return _read_survey(rows, where, survey_questions)
     if layout is None:
         layout = _detect_layout(valid_rows, where, columns)
-    if not published_columns(frozenset(valid_rows[0])):
-        people, is_certain = people_in(valid_rows[:_ROWS], {**layout.columns, **columns})
-        if people and is_certain and not _is_judged(layout, valid_rows, people):
+    if not find_published_layout(frozenset(valid_rows[0])):
+        people, is_certain = find_per_annotator_columns(valid_rows[:_SAMPLE_ROWS], {**layout.columns, **columns})
+        if people and is_certain and not _has_other_annotations(layout, valid_rows, people):
             others = {field: name for field, name in columns.items() if field != "annotator"}
-            return _read([vote for row in rows for vote in _one_person_a_row(row, people)], where, others)
-    usage = account(layout, SampledRows(valid_rows))
-    content_columns = [name for name, field in usage.used.items() if field not in ABOUT_PEOPLE]
-    annotator_info = about_people(valid_rows, content_columns, columns)
-    parsed = [_row(layout, row, place, annotator_info) for place, row in rows]
-    annotated_rows, notes = _together([row for row in parsed if isinstance(row, _Row)])
+            return _read_rows([vote for row in rows for vote in _split_by_annotator(row, people)], where, others)
+    usage = audit_columns(layout, SampledRows(valid_rows))
+    content_columns = [name for name, field in usage.used.items() if field not in ANNOTATOR_FIELDS]
+    annotator_info = find_annotator_columns(valid_rows, content_columns, columns)
+    parsed = [_parse_row(layout, row, place, annotator_info) for place, row in rows]
+    annotated_rows, notes = _merge_rankings([row for row in parsed if isinstance(row, _ParsedRow)])
     if layout.judgements.about:
         notes += (layout.judgements.about,)
-    outcomes: list[Outcome] = [reason for reason in parsed if isinstance(reason, str)]
+    outcomes: list[ImportOutcome] = [reason for reason in parsed if isinstance(reason, str)]
     for annotated in annotated_rows:
         outcomes += _list_row_outcomes(annotated)
     roles = {name: field for field, name in annotator_info.columns.items()}
     unused = tuple(name for name in usage.unused if name not in roles)
     questions = tuple(line for line in usage.questions if getattr(line, "column", None) not in roles)
-    if any(isinstance(outcome, Judgement) and outcome.annotator == UNKNOWN for outcome in outcomes):
-        notes += (_NOBODY,)
-    return Told(_as_people(outcomes), Account({**usage.used, **roles}, unused, questions), notes)
+    if any(isinstance(outcome, Annotation) and outcome.annotator == UNKNOWN_ANNOTATOR for outcome in outcomes):
+        notes += (_NO_ANNOTATOR_NOTE,)
+    return ImporterResult(
+        _name_anonymous_annotators(outcomes), ColumnUsage({**usage.used, **roles}, unused, questions), notes
+    )
 
 
-def _read_survey(rows: Sequence[SourceRow], where: str, questions: Mapping[str, Any]) -> Told:
+def _read_survey(rows: Sequence[SourceRow], where: str, questions: Mapping[str, Any]) -> ImporterResult:
     """Read a survey export, in which each column header holds a prompt with its responses."""
     votes = []
     for place, row in rows:
         if isinstance(row, Mapping):
-            votes += [SourceRow(place, vote) for vote in as_votes(row, questions)]
-    result = _read(votes, where, {})
+            votes += [SourceRow(place, vote) for vote in form_row_to_votes(row, questions)]
+    result = _read_rows(votes, where, {})
     prompt, responses = next(iter(questions.values()))
     note = "{n} columns have a question with its responses; in the first one {prompt!r} with {responses}."
     return result._replace(notes=(t(note, len(questions), prompt, ", ".join(map(repr, responses))), *result.notes))
@@ -121,34 +138,37 @@ def _detect_layout(rows: Sequence[Mapping[str, Any]], where: str, columns: Colum
     """Detect the table's format. Of the columns that describe annotators, only an existing `annotator` is passed on."""
     named = {}
     for field, column in columns.items():
-        if field not in ABOUT_PEOPLE or (field == "annotator" and column in rows[0]):
+        if field not in ANNOTATOR_FIELDS or (field == "annotator" and column in rows[0]):
             named[field] = column
-    return reading(rows[:_ROWS], where, chosen=None, columns=named, prompts=False)
+    return detect_reading(rows[:_SAMPLE_ROWS], where, chosen=None, columns=named, prompts=False)
 
 
-def _list_row_outcomes(row: _Row) -> list[Outcome]:
+def _list_row_outcomes(row: _ParsedRow) -> list[ImportOutcome]:
     """Return a row's annotations, or the reason why it has none."""
-    outcomes: list[Outcome] = [
-        annotation._replace(seconds=row.seconds, time=row.time) for annotation in of_example(row.example, row.both_bad)
+    outcomes: list[ImportOutcome] = [
+        annotation._replace(seconds=row.seconds, time=row.time)
+        for annotation in example_to_annotations(row.example, row.both_bad)
     ]
     if outcomes:
         return outcomes
     if any(response.label is not None for response in row.example.responses):
-        return [BY_YES_OR_NO]
+        return [BINARY_LABELS_ONLY]
     return ["nobody has judged it"]
 
 
-def _is_judged(layout: Reading, rows: Sequence[Mapping[str, Any]], people: Mapping[str, Mapping[str, str]]) -> bool:
+def _has_other_annotations(
+    layout: Reading, rows: Sequence[Mapping[str, Any]], people: Mapping[str, Mapping[str, str]]
+) -> bool:
     """Return whether the rows have annotations outside the per-annotator columns `people`."""
     annotator_columns = {column for fields in people.values() for column in fields.values()}
-    for row in rows[:_ROWS]:
+    for row in rows[:_SAMPLE_ROWS]:
         record = layout.record({name: value for name, value in row.items() if name not in annotator_columns})
-        if isinstance(record, Example) and next(of_example(record), None):
+        if isinstance(record, Example) and next(example_to_annotations(record), None):
             return True
     return False
 
 
-def _one_person_a_row(row: SourceRow, people: Mapping[str, Mapping[str, str]]) -> Iterator[SourceRow]:
+def _split_by_annotator(row: SourceRow, people: Mapping[str, Mapping[str, str]]) -> Iterator[SourceRow]:
     """Convert a wide row, with columns for each annotator, into one row per annotator."""
     if not isinstance(row.row, Mapping):
         yield row
@@ -160,59 +180,61 @@ def _one_person_a_row(row: SourceRow, people: Mapping[str, Mapping[str, str]]) -
         yield SourceRow(row.where, {**shared, "annotator": name, **labels})
 
 
-def _row(layout: Reading, row: Any, where: str, annotator_info: AboutPeople) -> _Row | str:
+def _parse_row(layout: Reading, row: Any, where: str, annotator_info: AnnotatorColumns) -> _ParsedRow | str:
     """Parse one row, or return the reason why it is dropped."""
     named = layout.row(row)
     if isinstance(named, RowError):
-        return meaning(named.reason)
-    verdicts = _verdicts(named)
+        return get_reason_meaning(named.reason)
+    verdicts = _get_verdict_fields(named)
     if verdicts and all(is_skip(value) for value in verdicts.values()):
         return SKIPPED
     example = layout.format.record(named, where)
-    screen_side_field = next((name for name, value in verdicts.items() if _is_side(named, value)), None)
-    if screen_side_field or (isinstance(example, Dropped) and example.reason in ("unclear_verdict", "bad_verdict")):
+    screen_side_field = next((name for name, value in verdicts.items() if _is_screen_side(named, value)), None)
+    if screen_side_field or (isinstance(example, DroppedRow) and example.reason in ("unclear_verdict", "bad_verdict")):
         name = screen_side_field or next(iter(verdicts), "verdict")
-        raise unclear(plain_name(layout.columns.get(name, name)), verdicts.get(name), where)
-    if isinstance(example, Dropped):
-        return meaning(example.reason)
+        raise make_ambiguous_verdict_error(normalise_name(layout.columns.get(name, name)), verdicts.get(name), where)
+    if isinstance(example, DroppedRow):
+        return get_reason_meaning(example.reason)
     annotator, seconds, time = annotator_info.read(row)
-    if annotator is None and "annotator" in annotator_info.columns and next(of_example(example), None):
+    if annotator is None and "annotator" in annotator_info.columns and next(example_to_annotations(example), None):
         raise UserError("the annotator has no name", where=where, fix="Give each annotator a name or a number.")
-    named_example = replace(example, annotator=annotator or example.annotator or UNKNOWN)
-    return _Row(named_example, any(map(is_both_bad, verdicts.values())), seconds, time)
+    named_example = replace(example, annotator=annotator or example.annotator or UNKNOWN_ANNOTATOR)
+    return _ParsedRow(named_example, any(map(is_both_bad, verdicts.values())), seconds, time)
 
 
-def _together(rows: list[_Row]) -> tuple[list[_Row], tuple[str, ...]]:
+def _merge_rankings(rows: list[_ParsedRow]) -> tuple[list[_ParsedRow], tuple[str, ...]]:
     """Merge a table with one ranked response per row into one row per ranking. Other tables are unchanged."""
-    rankings = ranked_together([row.example for row in rows])
+    rankings = merge_ranked_rows([row.example for row in rows])
     if rankings is None:
         return rows, ()
-    return [_Row(ranking, False, None, None) for ranking in rankings], (about_rankings(len(rows), len(rankings)),)
+    return [_ParsedRow(ranking, False, None, None) for ranking in rankings], (
+        describe_rankings(len(rows), len(rankings)),
+    )
 
 
-def _verdicts(row: Mapping[str, Any]) -> dict[str, Any]:
+def _get_verdict_fields(row: Mapping[str, Any]) -> dict[str, Any]:
     """Return the fields of a row that say which response is better."""
     return {name: value for name, value in row.items() if name == "winner" or name.startswith("winner.")}
 
 
-def _is_side(row: Mapping[str, Any], value: Any) -> bool:
+def _is_screen_side(row: Mapping[str, Any], value: Any) -> bool:
     """Return whether a verdict names a screen side although the responses are lettered or numbered.
 
     Such a verdict is ambiguous, because the responses may have been shuffled.
     """
-    return plain_name(str(value)) in ("left", "right") and "response_left" not in row
+    return normalise_name(str(value)) in ("left", "right") and "response_left" not in row
 
 
-def of_example(example: Example, both_bad: bool = False) -> Iterator[Judgement]:
+def example_to_annotations(example: Example, both_bad: bool = False) -> Iterator[Annotation]:
     """Yield the annotations in a record: its comparisons, or else its ranks, scores or a pair of binary labels."""
-    prompt = shown(example)
-    annotator = example.annotator or UNKNOWN
-    responses = [(response.text, model_of(response)) for response in example.responses]
+    prompt = to_stored_prompt(example)
+    annotator = example.annotator or UNKNOWN_ANNOTATOR
+    responses = [(response.text, get_model_name(response)) for response in example.responses]
     for comparison in example.comparisons:
         winner = None if comparison.outcome == 0.5 else int(comparison.outcome < 0.5)
         item = Item(prompt, [responses[comparison.first], responses[comparison.second]])
-        value = pair(winner, comparison.strength, both_bad and winner is None)
-        yield Judgement("pair", item, comparison.annotator or annotator, value)
+        value = make_pair_value(winner, comparison.strength, both_bad and winner is None)
+        yield Annotation("pair", item, comparison.annotator or annotator, value)
     if example.comparisons or not responses:
         return
     item = Item(prompt, responses)
@@ -221,57 +243,59 @@ def of_example(example: Example, both_bad: bool = False) -> Iterator[Judgement]:
     labels = [response.label for response in example.responses]
     if len(responses) == 2 and None not in ranks:
         winner = None if ranks[0] == ranks[1] else int(ranks[1] < ranks[0])  # type: ignore[operator]
-        yield Judgement("pair", item, annotator, pair(winner))
+        yield Annotation("pair", item, annotator, make_pair_value(winner))
     elif len(responses) > 2 and None not in ranks:
         levels = sorted(set(ranks))  # type: ignore[type-var]
-        yield Judgement("rank", item, annotator, {"ranks": [1 + levels.index(rank) for rank in ranks]})
+        yield Annotation("rank", item, annotator, {"ranks": [1 + levels.index(rank) for rank in ranks]})
     elif None not in scores:
         named = [dict(score) if isinstance(score, Mapping) else {"score": score} for score in scores]
-        yield Judgement("rate", item, annotator, {"scores": named})
+        yield Annotation("rate", item, annotator, {"scores": named})
     elif len(labels) == 2 and None not in labels:
         winner = None if labels[0] == labels[1] else labels.index(True)
-        yield Judgement("pair", item, annotator, pair(winner, both_bad=not any(labels)))
+        yield Annotation("pair", item, annotator, make_pair_value(winner, both_bad=not any(labels)))
 
 
-def _as_people(outcomes: list[Outcome]) -> list[Outcome]:
+def _name_anonymous_annotators(outcomes: list[ImportOutcome]) -> list[ImportOutcome]:
     """Give anonymous annotations of an item distinct annotator names, assuming that different people made them."""
     votes = Counter[tuple[str, str]]()
-    named: list[Outcome] = []
+    named: list[ImportOutcome] = []
     for outcome in outcomes:
-        if isinstance(outcome, Judgement) and outcome.annotator == UNKNOWN:
-            key = outcome.kind, digest(outcome.item)
+        if isinstance(outcome, Annotation) and outcome.annotator == UNKNOWN_ANNOTATOR:
+            key = outcome.kind, hash_item(outcome.item)
             votes[key] += 1
             if votes[key] > 1:
-                outcome = outcome._replace(annotator=f"{UNKNOWN} {votes[key]}")
+                outcome = outcome._replace(annotator=f"{UNKNOWN_ANNOTATOR} {votes[key]}")
         named.append(outcome)
     return named
 
 
-def _accepted(rows: Sequence[SourceRow]) -> tuple[list[SourceRow], int]:
+def _drop_rejected_work(rows: Sequence[SourceRow]) -> tuple[list[SourceRow], int]:
     """Return the rows that were not rejected, with one column per answer, and the number of rejected rows."""
     kept = [source for source in rows if not _is_rejected(source.row)]
-    return [SourceRow(where, _with_answers(row)) for where, row in kept], len(rows) - len(kept)
+    return [SourceRow(where, _expand_form_answers(row)) for where, row in kept], len(rows) - len(kept)
 
 
 def _is_rejected(row: Any) -> bool:
-    return isinstance(row, Mapping) and any(str(row.get(name)).strip().lower() == "rejected" for name in _STATUS)
+    return isinstance(row, Mapping) and any(
+        str(row.get(name)).strip().lower() == "rejected" for name in _STATUS_COLUMNS
+    )
 
 
-def _with_answers(row: Any) -> Any:
+def _expand_form_answers(row: Any) -> Any:
     """Expand the JSON answers of a crowd form into separate columns."""
     if not isinstance(row, Mapping):
         return row
-    forms = structure(str(row.get(_ANSWERS, "")))
+    forms = parse_structured_text(str(row.get(_FORM_ANSWERS_COLUMN, "")))
     if not isinstance(forms, list):
         return row
-    expanded = {name: value for name, value in row.items() if name != _ANSWERS}
+    expanded = {name: value for name, value in row.items() if name != _FORM_ANSWERS_COLUMN}
     for form in forms:
         if isinstance(form, Mapping):
-            expanded |= {question: _chosen(answer) for question, answer in form.items()}
+            expanded |= {question: _get_form_value(answer) for question, answer in form.items()}
     return expanded
 
 
-def _chosen(answer: Any) -> Any:
+def _get_form_value(answer: Any) -> Any:
     """Return the value of a form answer. For a group of checkboxes or radio buttons, that is the checked names."""
     if not isinstance(answer, Mapping):
         return answer

@@ -31,25 +31,27 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from preftune.errors import UserError
 from preftune.home import cache_home
-from preftune.language import from_json, t
-from preftune.runs.durable import is_locked, replace_file
-from preftune.runs.progress import TOLD, Text, told
-from preftune.runs.signals import interrupts_wait, let_interrupts_in
+from preftune.language import message_from_json, t
+from preftune.runs.durable import is_locked, write_atomically
+from preftune.runs.progress import EVENTS_FILE_VARIABLE, TranslatableText, read_events
+from preftune.runs.signals import block_sigint, unblock_sigint
 
 JOB_FILE = "job.json"
 LOCK_FILE = "job.lock"
 STOP_FILE = "job.stop"
 OUTPUT_FILE = "job.txt"
-TOLD_FILE = "job.told"
-SHOWN = 2**15
+PROGRESS_FILE = "job.told"
+OUTPUT_TAIL_BYTES = 2**15
 """Number of bytes at the end of the output that are shown."""
-CRASHED = "The job's process is gone: it was killed, or the machine was restarted."
-KILLED = "The process was killed. Most likely the memory ran out: close other programs, or choose a smaller model."
+CRASHED_MESSAGE = "The job's process is gone: it was killed, or the machine was restarted."
+KILLED_MESSAGE = (
+    "The process was killed. Most likely the memory ran out: close other programs, or choose a smaller model."
+)
 
-State = Literal["waiting", "running", "finished", "failed", "stopped", "crashed"]
+JobState = Literal["waiting", "running", "finished", "failed", "stopped", "crashed"]
 
 
-class _Record(BaseModel):
+class _JobRecord(BaseModel):
     """The content of `job.json`."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")
@@ -61,13 +63,13 @@ class _Record(BaseModel):
     directory: str
     """The commands' working directory; their paths may be relative."""
     created: float
-    state: State = "waiting"
+    state: JobState = "waiting"
     finished: int = 0
     """Number of finished commands."""
     started: float | None = None
     """When it first left the queue."""
     ended: float | None = None
-    error: Text = ""
+    error: TranslatableText = ""
     """What went wrong, in one line."""
 
 
@@ -81,7 +83,7 @@ class JobProgress:
     left: int | None
 
 
-class BackgroundJob(_Record):
+class BackgroundJob(_JobRecord):
     """The current status of a job."""
 
     folder: Path
@@ -120,7 +122,7 @@ class BackgroundJob(_Record):
         """The progress that the current command last reported."""
         if not self.active:
             return None
-        reports = told(self.folder / TOLD_FILE, "done")
+        reports = read_events(self.folder / PROGRESS_FILE, "done")
         if not reports:
             return None
         # Evaluations between training steps report progress too. Show the steps until they are finished.
@@ -137,18 +139,18 @@ def start(folder: Path, title: str, commands: Sequence[Sequence[str]], details: 
     """
     folder.mkdir(parents=True, exist_ok=True)
     words = tuple(tuple(command) for command in commands)
-    record = _Record(title=title, commands=words, details=dict(details), directory=os.getcwd(), created=time.time())
+    record = _JobRecord(title=title, commands=words, details=dict(details), directory=os.getcwd(), created=time.time())
     _launch(folder, record)
 
 
-def go_on(folder: Path) -> None:
+def resume_job(folder: Path) -> None:
     """Resume a stopped, failed or crashed job. Finished commands are skipped, and training resumes."""
-    _launch(folder, _read(folder).model_copy(update={"state": "waiting", "ended": None, "error": ""}))
+    _launch(folder, _read_record(folder).model_copy(update={"state": "waiting", "ended": None, "error": ""}))
 
 
-def stop(folder: Path) -> None:
+def stop_job(folder: Path) -> None:
     """Interrupt a job as Ctrl-C does, so that training saves first. A second request ends it immediately."""
-    if not job(folder).active:
+    if not load_job(folder).active:
         raise UserError("this job is not running", where=folder.name)
     holder, _, host = (folder / LOCK_FILE).read_text().partition(" ")
     if holder and host != socket.gethostname():
@@ -159,10 +161,10 @@ def stop(folder: Path) -> None:
             os.killpg(int(holder), signal.SIGINT)  # the id is not reused while any process of the group is alive
 
 
-def job(folder: Path) -> BackgroundJob:
+def load_job(folder: Path) -> BackgroundJob:
     """Load the job in a folder. Raises UserError if there is none."""
     active = is_locked(folder / LOCK_FILE)  # checked first: a job writes its final state before releasing the lock
-    record = _read(folder)
+    record = _read_record(folder)
     stop_requested = (folder / STOP_FILE).exists()
     state = record.state
     error = record.error
@@ -171,29 +173,29 @@ def job(folder: Path) -> BackgroundJob:
         state = "running"
         error = ""
     elif state in ("waiting", "running") and not active:
-        state, error = ("stopped", "") if stop_requested else ("crashed", CRASHED)
+        state, error = ("stopped", "") if stop_requested else ("crashed", CRASHED_MESSAGE)
     stopping = stop_requested and state in ("waiting", "running")
     current = {"state": state, "error": error, "folder": folder, "stopping": stopping}
     return BackgroundJob.model_construct(**dict(record) | current)
 
 
-def is_busy() -> bool:
+def is_machine_busy() -> bool:
     """Return whether a job is running on this machine."""
-    return is_locked(_machine_lock())
+    return is_locked(_machine_lock_path())
 
 
-def _machine_lock() -> Path:
+def _machine_lock_path() -> Path:
     return cache_home() / f"{socket.gethostname()}.lock"
 
 
-def _launch(folder: Path, record: _Record) -> None:
+def _launch(folder: Path, record: _JobRecord) -> None:
     """Spawn the process that runs the commands. It inherits the lock, so the lock is held without a gap."""
     with open(folder / LOCK_FILE, "a+") as lock, open(folder / OUTPUT_FILE, "ab") as output:
-        _take(lock, folder)
+        _acquire_lock(lock, folder)
         lock.truncate(0)
         (folder / STOP_FILE).unlink(missing_ok=True)
-        _write(folder, record)
-        with interrupts_wait():
+        _write_record(folder, record)
+        with block_sigint():
             process = subprocess.Popen(
                 [
                     sys.executable,
@@ -214,7 +216,7 @@ def _launch(folder: Path, record: _Record) -> None:
     threading.Thread(target=process.wait, daemon=True).start()  # reap it, or it would stay a zombie
 
 
-def _take(lock: IO[str], folder: Path) -> None:
+def _acquire_lock(lock: IO[str], folder: Path) -> None:
     for _ in range(50):
         try:
             return fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -223,18 +225,18 @@ def _take(lock: IO[str], folder: Path) -> None:
     raise UserError("this job is running already", where=folder.name)
 
 
-def _read(folder: Path) -> _Record:
+def _read_record(folder: Path) -> _JobRecord:
     file = folder / JOB_FILE
     try:
-        return _Record.model_validate_json(file.read_bytes())
+        return _JobRecord.model_validate_json(file.read_bytes())
     except FileNotFoundError:
         raise UserError("there is no job here", where=str(folder)) from None
     except ValidationError:
         raise UserError("this file is damaged, or of a newer version of Preftune", where=str(file)) from None
 
 
-def _write(folder: Path, record: _Record) -> None:
-    replace_file(folder / JOB_FILE, record.model_dump_json(indent=1).encode())
+def _write_record(folder: Path, record: _JobRecord) -> None:
+    write_atomically(folder / JOB_FILE, record.model_dump_json(indent=1).encode())
 
 
 def _read_output(file: Path, start: int = 0) -> str:
@@ -242,7 +244,7 @@ def _read_output(file: Path, start: int = 0) -> str:
     if not file.exists():
         return ""
     with file.open("rb") as content:
-        content.seek(max(start, file.stat().st_size - SHOWN))
+        content.seek(max(start, file.stat().st_size - OUTPUT_TAIL_BYTES))
         text = content.read().decode(errors="replace")
     return "\n".join(line.rstrip("\r").rpartition("\r")[2] for line in text.split("\n")).strip("\n")
 
@@ -250,13 +252,13 @@ def _read_output(file: Path, start: int = 0) -> str:
 # --- Code that runs in the job's process ---
 
 
-def _work(folder: Path, lock: int) -> None:
+def _run_job(folder: Path, lock: int) -> None:
     """Wait for the machine lock, then run the unfinished commands."""
-    record = _read(folder)
+    record = _read_record(folder)
     stop_requested = (folder / STOP_FILE).exists
 
-    def end(state: State, error: str = "") -> None:
-        _write(folder, record.model_copy(update={"state": state, "error": error, "ended": time.time()}))
+    def end(state: JobState, error: str = "") -> None:
+        _write_record(folder, record.model_copy(update={"state": state, "error": error, "ended": time.time()}))
 
     def interrupted(number: int, _: object) -> None:
         (folder / STOP_FILE).touch()  # so that a shutdown of the machine does not count as a crash
@@ -266,23 +268,23 @@ def _work(folder: Path, lock: int) -> None:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, interrupted)
-    let_interrupts_in()
+    unblock_sigint()
     if stop_requested():
         return end("stopped")
     cache_home().mkdir(parents=True, exist_ok=True)
-    with open(_machine_lock(), "a") as machine:
+    with open(_machine_lock_path(), "a") as machine:
         fcntl.flock(machine, fcntl.LOCK_EX)  # one job at a time
         record = record.model_copy(update={"state": "running", "started": record.started or time.time()})
-        _write(folder, record)
+        _write_record(folder, record)
         for command in record.commands[record.finished :]:
             if stop_requested():
                 return end("stopped")
             output_start = (folder / OUTPUT_FILE).stat().st_size
             arguments = [sys.executable, "-P", "-m", "preftune", *command]
-            file = folder / TOLD_FILE
+            file = folder / PROGRESS_FILE
             file.unlink(missing_ok=True)
-            with interrupts_wait():
-                environment = {**os.environ, TOLD: str(file.resolve())}
+            with block_sigint():
+                environment = {**os.environ, EVENTS_FILE_VARIABLE: str(file.resolve())}
                 process = subprocess.Popen(
                     arguments, stdin=subprocess.DEVNULL, env=environment, pass_fds=[lock, machine.fileno()]
                 )
@@ -290,23 +292,25 @@ def _work(folder: Path, lock: int) -> None:
                 process.send_signal(signal.SIGINT)
             code = process.wait()
             if code:
-                return end("stopped") if stop_requested() else end("failed", _mistake(code, folder, output_start))
+                return (
+                    end("stopped") if stop_requested() else end("failed", _describe_failure(code, folder, output_start))
+                )
             record = record.model_copy(update={"finished": record.finished + 1})
-            _write(folder, record)
+            _write_record(folder, record)
         end("finished")
 
 
-def _mistake(code: int, folder: Path, start: int) -> str:
+def _describe_failure(code: int, folder: Path, start: int) -> str:
     """Return a one-line error message for a failed command whose output begins at byte `start`."""
     if code == -signal.SIGKILL:
-        return KILLED
-    errors = told(folder / TOLD_FILE, "error")
+        return KILLED_MESSAGE
+    errors = read_events(folder / PROGRESS_FILE, "error")
     if errors:
-        return from_json(errors[-1]["error"])
+        return message_from_json(errors[-1]["error"])
     lines = _read_output(folder / OUTPUT_FILE, start).split("\n")
     last = next((" ".join(line.split())[:500] for line in reversed(lines) if line.strip()), "")
     return last or t("The command ended with exit code {code}.", code)
 
 
 if __name__ == "__main__":
-    _work(Path(sys.argv[1]), int(sys.argv[2]))
+    _run_job(Path(sys.argv[1]), int(sys.argv[2]))

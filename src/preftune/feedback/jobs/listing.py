@@ -18,25 +18,25 @@ from pathlib import Path
 from typing import Any
 
 from preftune.errors import UserError
-from preftune.feedback.days import written
+from preftune.feedback.days import format_date
 from preftune.feedback.jobs import background
 from preftune.feedback.jobs.background import JOB_FILE, BackgroundJob
 from preftune.language import t
-from preftune.runs.directory import FINAL, RESPONSES_FILE, is_held
+from preftune.runs.directory import FINAL, RESPONSES_FILE, is_run_locked
 from preftune.runs.manifest import RUN_FILE, RunManifest, read_manifest
-from preftune.runs.metrics import METRICS_FILE, MetricsReader, last_row
+from preftune.runs.metrics import METRICS_FILE, MetricsReader, read_last_row
 
-DEEP = 4
+SEARCH_DEPTH = 4
 """How many folder levels are searched for runs."""
-DELETED = ".deleted-"
+DELETED_PREFIX = ".deleted-"
 """Name prefix of folders that are being deleted."""
-_STATES = {"interrupted": "stopped", "stopped": "failed"}
+_STATE_OF_STATUS = {"interrupted": "stopped", "stopped": "failed"}
 """Display states for the `run.json` statuses of a run stopped by the user, and one stopped by non-finite values."""
-NOT_FINITE = "Training became unstable: the loss was no finite number. Start again with a lower learning rate."
+NOT_FINITE_MESSAGE = "Training became unstable: the loss was no finite number. Start again with a lower learning rate."
 
 
 @dataclass(frozen=True)
-class Entry:
+class RunEntry:
     """A training run, a background job, or both: a training that runs as a job."""
 
     name: str
@@ -59,7 +59,7 @@ class Entry:
             return self.name
         label = method.upper() if len(method) < 6 else method.capitalize()
         name = f"{label} {number[1]}".strip()
-        return t("{name}, {day}", name=name, day=written(date.fromtimestamp(self.began)))
+        return t("{name}, {day}", name=name, day=format_date(date.fromtimestamp(self.began)))
 
     @cached_property
     def state(self) -> str:
@@ -68,14 +68,14 @@ class Entry:
             return "damaged"
         if self.job and self.job.active:
             return self.job.state
-        held = self.run is not None and is_held(self.folder)
+        held = self.run is not None and is_run_locked(self.folder)
         run = read_manifest(self.folder) if self.run else None  # read again: it may have ended in the meantime
         if run is None or (self.job and not held and run.status != "finished"):
             assert self.job
             return self.job.state
         if run.status == "running":
             return "running" if held else "crashed"
-        return _STATES.get(run.status, run.status)
+        return _STATE_OF_STATUS.get(run.status, run.status)
 
     @property
     def active(self) -> bool:
@@ -86,9 +86,9 @@ class Entry:
     def error(self) -> str:
         """What went wrong, in one line."""
         if self.run and self.run.status == "stopped":
-            return NOT_FINITE
+            return NOT_FINITE_MESSAGE
         if self.state == "crashed":
-            return background.CRASHED
+            return background.CRASHED_MESSAGE
         if self.job and self.state == "failed":
             return self.job.error
         return ""
@@ -116,13 +116,13 @@ class Entry:
     @cached_property
     def newest(self) -> dict[str, Any]:
         """The newest row of its metrics."""
-        return last_row(self.folder / METRICS_FILE) or {}
+        return read_last_row(self.folder / METRICS_FILE) or {}
 
     @cached_property
     def metrics(self) -> list[dict[str, Any]]:
         """All rows of its metrics."""
         file = self.folder / METRICS_FILE
-        return _reader(file).rows() if file.exists() else []
+        return _get_metrics_reader(file).rows() if file.exists() else []
 
     @property
     def held_out(self) -> dict[str, Any]:
@@ -148,32 +148,32 @@ class Entry:
 
 
 @lru_cache(maxsize=16)
-def _reader(file: Path) -> MetricsReader:
+def _get_metrics_reader(file: Path) -> MetricsReader:
     """Return the reader of a run's metrics. It is cached because the run's page polls every few seconds."""
     return MetricsReader(file)
 
 
-def entries(root: Path) -> list[Entry]:
+def list_run_entries(root: Path) -> list[RunEntry]:
     """List all runs and jobs below a folder, most recently active first."""
-    files = [path for depth in range(1, DEEP + 1) for path in root.glob("/".join(["*"] * depth + [RUN_FILE]))]
+    files = [path for depth in range(1, SEARCH_DEPTH + 1) for path in root.glob("/".join(["*"] * depth + [RUN_FILE]))]
     folders = {path.parent for path in (*files, *root.glob(f"*/{JOB_FILE}"))}
-    visible = [folder for folder in folders if not folder.name.startswith(DELETED)]
-    return sorted((_read(root, folder) for folder in visible), key=lambda run: (-run.changed, run.name))
+    visible = [folder for folder in folders if not folder.name.startswith(DELETED_PREFIX)]
+    return sorted((_load_entry(root, folder) for folder in visible), key=lambda run: (-run.changed, run.name))
 
 
-def entry(root: Path, name: str) -> Entry:
+def find_run_entry(root: Path, name: str) -> RunEntry:
     """Return the run or job with this name, which must be inside `root`. Raises UserError if there is none."""
     root = root.resolve()
     folder = (root / name.replace("\0", "")).resolve()
     if root not in folder.parents or not any((folder / file).is_file() for file in (RUN_FILE, JOB_FILE)):
         raise UserError("there is no such run", where=name)
-    return _read(root, folder)
+    return _load_entry(root, folder)
 
 
-def stop(one: Entry) -> None:
+def stop_entry(one: RunEntry) -> None:
     """Ask a run or job to save and stop, as Ctrl-C does. A second request ends it immediately."""
     if one.job and one.job.active:
-        return background.stop(one.folder)
+        return background.stop_job(one.folder)
     if one.run is None or one.state != "running":
         raise UserError("this run is not running", where=one.name)
     session = one.run.sessions[-1]
@@ -182,25 +182,25 @@ def stop(one: Entry) -> None:
     os.kill(session.pid, signal.SIGTERM)
 
 
-def go_on(one: Entry) -> None:
+def resume_entry(one: RunEntry) -> None:
     """Resume a stopped, failed or crashed job."""
     if one.job is None:
         fix = "Give the command again with which it was started: it continues."
         raise UserError("this run was started in a terminal", where=one.name, fix=fix)
     if not one.active:
-        background.go_on(one.folder)
+        background.resume_job(one.folder)
 
 
-def delete(one: Entry) -> None:
+def delete_entry(one: RunEntry) -> None:
     """Delete a run or job, including its model."""
     if one.active:
         raise UserError("this run is still going on", where=one.name, fix="Stop it first.")
-    hidden = one.folder.with_name(f"{DELETED}{one.folder.name}-{time.time_ns()}")
+    hidden = one.folder.with_name(f"{DELETED_PREFIX}{one.folder.name}-{time.time_ns()}")
     one.folder.rename(hidden)  # hide it immediately, because deleting a model of many gigabytes takes time
     shutil.rmtree(hidden, ignore_errors=True)
 
 
-def _read(root: Path, folder: Path) -> Entry:
+def _load_entry(root: Path, folder: Path) -> RunEntry:
     damaged = False
     run = None
     job = None
@@ -210,7 +210,7 @@ def _read(root: Path, folder: Path) -> Entry:
         damaged = True
     try:
         if (folder / JOB_FILE).exists():
-            job = background.job(folder)
+            job = background.load_job(folder)
     except UserError:
         damaged = True
-    return Entry(str(folder.relative_to(root)), folder, run, job, damaged)
+    return RunEntry(str(folder.relative_to(root)), folder, run, job, damaged)

@@ -2,11 +2,11 @@
 
 from alembic import context
 
-from preftune.feedback.database import lock
+from preftune.feedback.database import acquire_project_lock
 from preftune.feedback.schema import metadata
 
 connection = context.config.attributes["connection"]
 context.configure(connection=connection, target_metadata=metadata, render_as_batch=True)
 with connection.begin(), context.begin_transaction():
-    lock(connection)  # several processes may open a new project together
+    acquire_project_lock(connection)  # several processes may open a new project together
     context.run_migrations()

@@ -30,16 +30,22 @@ from preftune.judges.answers.hedges import (
 )
 from preftune.judges.answers.latex import format_number, normalize_spelling
 from preftune.judges.answers.marks import Span, find_marked
-from preftune.judges.answers.quantities import Quantity, asked_units, quantities_in, uses_decimal_comma
-from preftune.judges.answers.words import Statement, added, affirms, asks_whether, statement
-from preftune.judges.completion import without_thoughts
+from preftune.judges.answers.quantities import Quantity, find_asked_dimensions, find_quantities, uses_decimal_comma
+from preftune.judges.answers.words import (
+    AnswerWords,
+    extract_answer_words,
+    find_content_words,
+    infer_yes_or_no,
+    is_yes_no_question,
+)
+from preftune.judges.completion import strip_reasoning
 
 _SEPARATOR = r"\s*(?:[,;&/+×x~–、或者和与到至-]|\b(?:or|and|to|by|times|oder|und|bis)\b)*\s*"
 _NOT_BEFORE = re.compile(
     rf"(?:\d{_SEPARATOR}|\b(?:not|never|than|nor|nicht)\s+|n't\s+|不是?|[大小多少]于|分之|\\[a-z]+\s*)\Z"
 )
 _NOT_AFTER = re.compile(rf"{_SEPARATOR}[-(]?\.?\d|[a-z](?![a-z])|\s*[\\^{{]|\s*and a\b|\s*(?:多|分之)")
-_WESTERN = str.maketrans(
+_ASCII_PUNCTUATION = str.maketrans(
     {"，": ", ", "。": ". ", "：": ": ", "；": "; ", "！": "! ", "？": "? ", "（": "(", "）": ")", "−": "-", "’": "'"}
 )
 _CALCULATION = re.compile(r"\A(?:[a-z] ?=|[-+×x/().,\d ]+=| )+")
@@ -85,17 +91,17 @@ def final_answer(example: Example, response: Response) -> float:
     """Return 1 if the final answer of the response equals the record's `reference_answer`, else 0."""
     if example.reference_answer is None:
         raise ValueError("the record has no reference_answer to compare with")
-    return float(is_right(response.text, example.reference_answer, example.question))
+    return float(is_correct_answer(response.text, example.reference_answer, example.question))
 
 
-def is_right(response: str, reference: str, question: str = "") -> bool:
+def is_correct_answer(response: str, reference: str, question: str = "") -> bool:
     """Return whether a response's final answer matches the reference. The question helps to read whole sentences."""
-    return Answer.of(response, question).agrees(Answer.of(reference, question))
+    return ParsedAnswer.of(response, question).agrees(ParsedAnswer.of(reference, question))
 
 
-def equal_answers(texts: Sequence[str], question: str = "") -> list[int | None]:
+def cluster_equal_answers(texts: Sequence[str], question: str = "") -> list[int | None]:
     """Cluster texts by answer: return the index of the first equivalent text, or None without one clear answer."""
-    answers = [Answer.of(text, question) for text in texts]
+    answers = [ParsedAnswer.of(text, question) for text in texts]
     groups: list[list[int]] = []
     clear = [n for n, answer in enumerate(answers) if answer.is_clear]
     for n in sorted(clear, key=lambda n: len(texts[n])):
@@ -109,18 +115,18 @@ def equal_answers(texts: Sequence[str], question: str = "") -> list[int | None]:
     return [first.get(n) for n in range(len(texts))]
 
 
-def refuses(text: str) -> bool:
+def is_refusal(text: str) -> bool:
     """Return whether an English or Chinese answer opens with one of the usual refusal phrases."""
     return _REFUSAL.search(text[:200].replace("’", "'")) is not None
 
 
-def is_none(text: str) -> bool:
+def is_non_answer(text: str) -> bool:
     """Return whether a text is a non-answer: it is empty, refuses or abstains."""
-    return not text.strip() or refuses(text) or _DOUBT.search(text[:100].replace("’", "'")) is not None
+    return not text.strip() or is_refusal(text) or _DOUBT.search(text[:100].replace("’", "'")) is not None
 
 
 @dataclass(frozen=True)
-class Answer:
+class ParsedAnswer:
     """A text's answer to its question, lazily parsed as each kind of answer."""
 
     text: str
@@ -130,11 +136,16 @@ class Answer:
     latex_question: str = ""
 
     @staticmethod
-    def of(text: str, question: str = "") -> Answer:
+    def of(text: str, question: str = "") -> ParsedAnswer:
         """Normalise the text of a response or a reference."""
-        return Answer(_plain(text), _plain(question), without_thoughts(text).translate(_WESTERN).strip(), question)
+        return ParsedAnswer(
+            _normalize_text(text),
+            _normalize_text(question),
+            strip_reasoning(text).translate(_ASCII_PUNCTUATION).strip(),
+            question,
+        )
 
-    def agrees(self, other: Answer) -> bool:
+    def agrees(self, other: ParsedAnswer) -> bool:
         """Return whether this answer matches `other`, the reference.
 
         The simpler one decides how they are compared: "15" with the last number of a solution.
@@ -155,10 +166,12 @@ class Answer:
         if "quantity" in kinds or "counted" in kinds:
             if self.quantity is None or other.quantity is None or not self.quantity.equals(other.quantity):
                 return False
-            return "quantity" in kinds or any(word.isalpha() for word in {*added(self.text)} & {*added(other.text)})
+            return "quantity" in kinds or any(
+                word.isalpha() for word in {*find_content_words(self.text)} & {*find_content_words(other.text)}
+            )
         return self.words.agrees(other.words)
 
-    def _needs_math(self, other: Answer) -> bool:
+    def _needs_math(self, other: ParsedAnswer) -> bool:
         """Return whether the two answers are compared as formulas."""
         kinds = {self.kind, other.kind}
         if "formula" in kinds:
@@ -174,7 +187,7 @@ class Answer:
         # A sentence that ends in a formula must not be read by the last number of that formula.
         return any(formula.is_symbolic for formula in formulas) and bool(kinds & {"quantity", "counted"})
 
-    def _agrees_as_math(self, reference: Answer) -> bool:
+    def _agrees_as_math(self, reference: ParsedAnswer) -> bool:
         if self.formula is not None:
             if self.formula.is_hedged:
                 return False
@@ -232,7 +245,7 @@ class Answer:
     @property
     def is_clear(self) -> bool:
         """Whether the text gives exactly one answer."""
-        if self._is_withdrawn or (self.marked is None and is_none(self.text)):
+        if self._is_withdrawn or (self.marked is None and is_non_answer(self.text)):
             return False
         if self.kind == "formula":
             return self.formula is not None and not self.formula.is_hedged and not is_bare_alternatives(self.stated)
@@ -258,7 +271,7 @@ class Answer:
         text = self.stated.strip(" .!")
         if re.fullmatch(r"\(?[a-h]\)?", text):
             return "letter"
-        if re.fullmatch(f"{_YES}|{_NO}", text) or (_TRUTH.match(text) and asks_whether(self.question)):
+        if re.fullmatch(f"{_YES}|{_NO}", text) or (_TRUTH.match(text) and is_yes_no_question(self.question)):
             return "truth"
         if self.formula is not None and self.formula.is_whole:
             if self.formula.is_symbolic:
@@ -267,9 +280,9 @@ class Answer:
                 return "quantity"
         amount = self.quantity
         if amount is not None:
-            line = self._with_quantity.text
-            before = added(line[: amount.start])
-            after = added(line[amount.end :])
+            line = self._quantity_span.text
+            before = find_content_words(line[: amount.start])
+            after = find_content_words(line[amount.end :])
             if _HOW_MUCH.search(self.question) or _CALCULATES.search(text) or not (before or after):
                 return "quantity"
             if not (before or after[1:] or amount.unit):
@@ -299,10 +312,10 @@ class Answer:
         openings = {bool(yes) for yes in _TRUTH.findall(self.stated)}
         if _TRUTH.match(self.stated):
             return openings.pop() if len(openings) == 1 else None
-        return affirms(self.stated, self.question)
+        return infer_yes_or_no(self.stated, self.question)
 
     @cached_property
-    def _with_quantity(self) -> Span:
+    def _quantity_span(self) -> Span:
         """The span to search for the quantity: the marked answer, or the last line with a number."""
         if self._mark is not None:
             return replace(self._mark, text=_CALCULATION.sub("", self._mark.text))
@@ -318,13 +331,13 @@ class Answer:
     @cached_property
     def quantity(self) -> Quantity | None:
         """The last quantity, or the first after a mark; None if it is one of several, or part of something else."""
-        span = self._with_quantity
+        span = self._quantity_span
         text = span.text
         if _COUNTED_LIST.fullmatch(self.stated.strip(" .!")):  # "12 adults, 30 children"
             return None
-        candidates = list(quantities_in(text, self.question))
+        candidates = list(find_quantities(text, self.question))
         if candidates and candidates[-1].unit and self.marked is None:  # "$12 for 250 g" is a price
-            units = asked_units(self.question)
+            units = find_asked_dimensions(self.question)
             candidates = [candidate for candidate in candidates if candidate.unit in units] or candidates
         candidates = [candidate for candidate in candidates if candidate.in_digits] or candidates
         if not candidates or (self._is_boxed and not all(map(candidates[0].equals, candidates))):
@@ -346,14 +359,14 @@ class Answer:
         return find_formula(self.latex, self.latex_question)
 
     @cached_property
-    def words(self) -> Statement:
+    def words(self) -> AnswerWords:
         """The answer as content words."""
-        return statement(self.stated, self.question)
+        return extract_answer_words(self.stated, self.question)
 
 
-def _plain(text: str) -> str:
+def _normalize_text(text: str) -> str:
     """Lower-case a text and remove reasoning, Markdown, LaTeX spacing and GSM8K's <<calculations>>."""
-    text = without_thoughts(text).translate(_WESTERN).replace("{,}", ",")
+    text = strip_reasoning(text).translate(_ASCII_PUNCTUATION).replace("{,}", ",")
     text = re.sub(r"<<[^<>\n]*>>|[^\S\n]+", lambda match: "" if match[0].strip() else " ", text)
     text = re.sub(r"(?<=\d)(?:\\[,;: ])?(?=\\(?:text|mathrm)\{[a-zA-Z])", " ", text)
     text = re.sub(

@@ -9,7 +9,7 @@ from functools import lru_cache
 from preftune.judges.answers.hedges import has_rival_formula, is_negated
 from preftune.judges.answers.latex import TEXT_COMMAND, normalize_latex, normalize_spelling, split_unit
 from preftune.judges.answers.marks import Span, find_marked
-from preftune.judges.answers.quantities import find_unit, quantities_in
+from preftune.judges.answers.quantities import find_quantities, find_unit
 from preftune.judges.answers.verifier import verify
 from preftune.text import FUNCTION_WORDS
 
@@ -153,7 +153,7 @@ def _is_quantity(latex: str, question: str, is_delimited: bool) -> bool:
     text = _CALCULATION.sub("", latex, count=1)
     text = re.sub(r"\^\{?\\circ ?\}? ?", "°", text.replace("\\%", "%"))
     text = re.sub(r"\\frac ?(\d) ?(\d)", r"\\frac{\1}{\2}", text).strip()
-    quantity = next(quantities_in(text, question), None)
+    quantity = next(find_quantities(text, question), None)
     if quantity is None or quantity.start > 0:
         return False
     if quantity.end < len(text) and not _UNIT_LETTER.fullmatch(text[quantity.end :]):

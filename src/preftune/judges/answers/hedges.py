@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from preftune.judges.answers.quantities import Quantity, quantities_in
+from preftune.judges.answers.quantities import Quantity, find_quantities
 
 CONTEXT = 80
 """Characters that are examined on each side of an answer."""
@@ -73,15 +73,15 @@ def is_bare_alternatives(text: str) -> bool:
 
 def has_rival_number(before: str, answer: str, after: str) -> bool:
     """Return whether another amount is offered next to `answer`. The same amount in other units is not a rival."""
-    quantity = next(quantities_in(answer), None)
+    quantity = next(find_quantities(answer), None)
     if quantity is None:
         return False
     before, after = (text.replace("\\boxed{", " ") for text in (before[-CONTEXT:], after[:CONTEXT]))
-    if preceding := list(quantities_in(before)):
+    if preceding := list(find_quantities(before)):
         rival = preceding[-1]
         if _is_rival(quantity, rival, before[rival.end :]):
             return True
-    following = next(quantities_in(after), None)
+    following = next(find_quantities(after), None)
     return following is not None and _is_rival(quantity, following, after[: following.start])
 
 

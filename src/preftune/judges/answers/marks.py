@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from preftune.data.formats.single import boxed
+from preftune.data.formats.single import extract_boxed
 
 _BOX = "\\boxed{"
 _MARKS = (
@@ -59,6 +59,6 @@ def _find_boxes(text: str) -> Span:
 
 def _find_last_box(text: str) -> Span:
     start = text.rfind(_BOX)
-    content = boxed(text) or ""
+    content = extract_boxed(text) or ""
     content_end = text.index(content, start + len(_BOX)) + len(content)
     return Span(text[:start], content, text[content_end:].partition("}")[2], is_boxed=True)

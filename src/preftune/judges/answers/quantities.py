@@ -42,7 +42,7 @@ _UNITS = {
 """Patterns of unit names, each with its dimension and conversion factor."""
 _TIME = ("time", "workdays", "months")
 _MONEY = ("usd", "eur", "pound", "cny")
-_ASKED = {
+_DIMENSIONS_BY_QUESTION = {
     r"\bhow (?:long|soon|quickly)\b|\bwie (?:lange?|schnell)\b|combien de temps|cuánto tiempo|多久|多长时间": _TIME,
     r"\b(?:costs?|prices?|pay|charge|fees?|kostet|kosten|teuer|preis|bezahle?n?|prix|coûte|precio|cuesta)\b"
     r"|多少钱|价": _MONEY,
@@ -56,7 +56,7 @@ _SCALES = {
     "亿|億": 1e8,
     "billions?|milliarden?|milliards?": 1e9,
 }
-_WORDS = {
+_NUMBER_WORDS = {
     word: number
     for first, step, words in (
         (
@@ -80,8 +80,8 @@ _WORDS = {
     )
     for number, word in zip(range(first, 100, step), words.split(), strict=False)
 }
-_ONES = {word: number for word, number in _WORDS.items() if number < 10} | {"one": 1, "ein": 1}
-_TENS = "|".join(word for word, number in _WORDS.items() if number > 19)
+_ONES = {word: number for word, number in _NUMBER_WORDS.items() if number < 10} | {"one": 1, "ein": 1}
+_TENS = "|".join(word for word, number in _NUMBER_WORDS.items() if number > 19)
 _HAN = {character: number for number, character in enumerate("零一二三四五六七八九")} | {"两": 2, "〇": 0}
 _ARTICLE = "an?|one|eine?[nrms]?|une?|una?"
 _MEASURES = "个|位|只|条|本|张|名|人|次|倍|岁|块|件|箱|杯"
@@ -112,7 +112,7 @@ _WORD = "|".join(
     (
         rf"(?:{_TENS})(?:[\s-](?:{'|'.join(_ONES)}))?",  # twenty-one
         rf"(?:{'|'.join(_ONES)})und(?:{_TENS})",  # einundzwanzig
-        *sorted(_WORDS, key=len, reverse=True),
+        *sorted(_NUMBER_WORDS, key=len, reverse=True),
     )
 )
 _DATE = rf"""
@@ -182,11 +182,11 @@ def _equal_numbers(one: Fraction, other: Fraction) -> bool:
     return difference <= Fraction(1, 2_000_000) and difference <= abs(other) / 100_000
 
 
-def quantities_in(text: str, question: str = "") -> Iterator[Quantity]:
+def find_quantities(text: str, question: str = "") -> Iterator[Quantity]:
     """Yield every quantity of a text in order. The question may reveal the language, and so what 1.200 means."""
     decimal_comma = uses_decimal_comma(text) or uses_decimal_comma(question)
     for match in _QUANTITY.finditer(text.lower()):
-        quantity = _read(match, decimal_comma)
+        quantity = _parse_match(match, decimal_comma)
         if quantity is not None:
             yield quantity
 
@@ -198,20 +198,20 @@ def uses_decimal_comma(text: str) -> bool:
 
 def find_unit(word: str) -> tuple[str, float] | None:
     """Return what a unit measures and its size, or None if the word is not a known unit."""
-    unit = _unit(word.casefold())
+    unit = _look_up_unit(word.casefold())
     return unit if unit[0] else None
 
 
-def asked_units(question: str) -> frozenset[str]:
+def find_asked_dimensions(question: str) -> frozenset[str]:
     """Return the dimensions of a question that asks for a price or a time; empty for any other question."""
     dimensions: set[str] = set()
-    for words, units in _ASKED.items():
+    for words, units in _DIMENSIONS_BY_QUESTION.items():
         if re.search(words, question, re.IGNORECASE):
             dimensions.update(units)
     return frozenset(dimensions)
 
 
-def _read(match: re.Match[str], decimal_comma: bool) -> Quantity | None:
+def _parse_match(match: re.Match[str], decimal_comma: bool) -> Quantity | None:
     start = match.start() + len(match[0]) - len(match[0].lstrip())
     for form in range(1, 6):
         if match[f"m{form}"]:
@@ -235,7 +235,7 @@ def _parse_date(match: re.Match[str], start: int, form: int) -> Quantity:
 
 
 def _parse_time(match: re.Match[str], start: int) -> Quantity:
-    hour = _whole(match["hour"])
+    hour = _parse_integer(match["hour"])
     minute = 30
     if not match["thirty"]:
         minute = int(match["minute"] or match["minute2"] or match["minute3"] or 0)
@@ -253,15 +253,15 @@ def _parse_amount(match: re.Match[str], start: int, decimal_comma: bool) -> Quan
     """Parse a number with its scale and unit. Returns None for a division by zero."""
     digits = match["number"] or match["top"]
     if digits:
-        value = _value(digits, decimal_comma)
+        value = _parse_digits(digits, decimal_comma)
     elif match["article"]:
         value = Fraction(1)
     else:
-        value = Fraction(_whole((match["word"] or match["han"]).lower()))
+        value = Fraction(_parse_integer((match["word"] or match["han"]).lower()))
     if match["exponent"]:
         value *= Fraction(10) ** int(match["exponent"])
     if denominator := match["over"] or match["bottom"]:
-        divisor = _value(denominator, decimal_comma)
+        divisor = _parse_digits(denominator, decimal_comma)
         if not divisor:
             return None
         value /= divisor
@@ -272,16 +272,16 @@ def _parse_amount(match: re.Match[str], start: int, decimal_comma: bool) -> Quan
     word = match["unit"] or match["before"] or ""
     if word == "年" and value > 999:  # a calendar year, not a duration
         word = ""
-    unit, factor = _unit(word.casefold())
+    unit, factor = _look_up_unit(word.casefold())
     return Quantity(start, match.end(), value, unit, value * Fraction(str(factor)), bool(digits))
 
 
 @lru_cache(maxsize=1024)
-def _unit(word: str) -> tuple[str, float]:
+def _look_up_unit(word: str) -> tuple[str, float]:
     return next((unit for words, unit in _UNITS.items() if re.fullmatch(words, word)), ("", 1.0))
 
 
-def _value(digits: str, decimal_comma: bool) -> Fraction:
+def _parse_digits(digits: str, decimal_comma: bool) -> Fraction:
     """Parse `1,200` and `1.200,00` as 1200, and `2,5` as 2.5. With `decimal_comma`, `1.200` is 1200 too."""
     if re.fullmatch(r"[1-9]\d{0,2}(?:,\d{3})+(?:\.\d+)?", digits):
         return Fraction(Decimal(digits.replace(",", "")))
@@ -291,15 +291,15 @@ def _value(digits: str, decimal_comma: bool) -> Fraction:
     return Fraction(Decimal(digits))
 
 
-def _whole(text: str) -> int:
+def _parse_integer(text: str) -> int:
     """Parse an integer such as `17`, `seventeen`, `twenty-one`, `einundzwanzig`, `十七` or `三百二十`."""
     if text.isdigit():
         return int(text)
-    if text in _WORDS:
-        return _WORDS[text]
+    if text in _NUMBER_WORDS:
+        return _NUMBER_WORDS[text]
     if text.isascii() or not set(text) <= {*_HAN, *"十百千万"}:
         parts = re.split(r"[\s-]|und", text)
-        return sum(_WORDS.get(part, _ONES.get(part, 0)) for part in parts)
+        return sum(_NUMBER_WORDS.get(part, _ONES.get(part, 0)) for part in parts)
     total = digit = 0
     for character in text:
         if character in _HAN:

@@ -10,19 +10,21 @@ from typing import NamedTuple
 
 from preftune.config.principles import Principles
 from preftune.data.records import Comparison, Example
-from preftune.judges.completion import without_thoughts
-from preftune.judges.endpoint import as_text
-from preftune.judges.principles.chat import Chat, Remote
-from preftune.judges.principles.revise import chance, drawn
+from preftune.judges.completion import strip_reasoning
+from preftune.judges.endpoint import format_transcript
+from preftune.judges.principles.chat import ChatModel, RemoteChatModel
+from preftune.judges.principles.revise import sample_principle, stable_random_int
 from preftune.sampling.journal import Journal
 from preftune.text import is_chinese
 
-ENGLISH = "Consider this conversation:\n\n{prompt}\n\n{choice}\n\n(A) {a}\n\n(B) {b}\n\nAnswer with (A) or (B) only."
-CHINESE = "请看下面的对话：\n\n{prompt}\n\n{choice}\n\n(A) {a}\n\n(B) {b}\n\n只回答 (A) 或 (B)。"
+ENGLISH_TEMPLATE = (
+    "Consider this conversation:\n\n{prompt}\n\n{choice}\n\n(A) {a}\n\n(B) {b}\n\nAnswer with (A) or (B) only."
+)
+CHINESE_TEMPLATE = "请看下面的对话：\n\n{prompt}\n\n{choice}\n\n(A) {a}\n\n(B) {b}\n\n只回答 (A) 或 (B)。"
 
 
 @dataclass(frozen=True)
-class Labelled:
+class LabellingResult:
     """The records with their comparisons, and statistics of the model's answers."""
 
     examples: list[Example]
@@ -33,14 +35,19 @@ class Labelled:
     """Mean probability of (A): 0.5 without position bias if both orders were asked."""
 
 
-def question(principles: Principles, choice: str, record: Example, a: str, b: str) -> str:
+def build_comparison_prompt(principles: Principles, choice: str, record: Example, a: str, b: str) -> str:
     """Build the prompt that asks which of two responses is better. Braces in the record's texts are not substituted."""
-    template = principles.comparison or (CHINESE if is_chinese(choice) else ENGLISH)
-    values = {"prompt": as_text(record.prompt, chinese=is_chinese(template)), "choice": choice, "a": a, "b": b}
+    template = principles.comparison or (CHINESE_TEMPLATE if is_chinese(choice) else ENGLISH_TEMPLATE)
+    values = {
+        "prompt": format_transcript(record.prompt, chinese=is_chinese(template)),
+        "choice": choice,
+        "a": a,
+        "b": b,
+    }
     return re.sub(r"\{(prompt|choice|a|b)\}", lambda match: values[match[1]], template)
 
 
-class LabelRequest(NamedTuple):
+class PairAnswers(NamedTuple):
     """Two responses of a record with the probability of the answer (A) in each order; None if it was unclear."""
 
     record: Example
@@ -52,16 +59,16 @@ class LabelRequest(NamedTuple):
     """With the second response as (A)."""
 
 
-def in_both_orders(
+def compare_in_both_orders(
     records: Sequence[Example],
-    chat: Chat,
+    chat: ChatModel,
     ask: Callable[[Example, int, int, str, str], str],
     journal: Journal,
     *,
     once: Callable[[Example, int, int], bool] | None = None,
     on_done: Callable[[int], None] = lambda done: None,
     should_stop: Callable[[], bool] = lambda: False,
-) -> list[LabelRequest] | None:
+) -> list[PairAnswers] | None:
     """Ask about every pair of a record's responses in both orders. Returns None if `should_stop` interrupted.
 
     `ask(record, i, j, a, b)` builds the question about responses i and j, whose texts in the order shown are `a` and
@@ -78,12 +85,12 @@ def in_both_orders(
     questions = []
     for n in missing:
         record, i, j, swapped = order[n]
-        a = without_thoughts(record.responses[i].text)
-        b = without_thoughts(record.responses[j].text)
+        a = strip_reasoning(record.responses[i].text)
+        b = strip_reasoning(record.responses[j].text)
         if swapped:
             a, b = b, a
         questions.append(ask(record, i, j, a, b))
-    if isinstance(chat, Remote) and any(answer is not None for answer in answers.values()):
+    if isinstance(chat, RemoteChatModel) and any(answer is not None for answer in answers.values()):
         chat.trial.passed = True  # the model has shown before that it can choose
     if missing:
         for index, prefers_a in chat.prefers_a(questions, should_stop):
@@ -92,12 +99,12 @@ def in_both_orders(
             on_done(len(answers))
     if len(answers) < len(wanted):
         return None
-    return [LabelRequest(*pair, answers.get(2 * n), answers.get(2 * n + 1)) for n, pair in enumerate(pairs)]
+    return [PairAnswers(*pair, answers.get(2 * n), answers.get(2 * n + 1)) for n, pair in enumerate(pairs)]
 
 
-def label(
+def label_preferences(
     records: Sequence[Example],
-    chat: Chat,
+    chat: ChatModel,
     principles: Principles,
     journal: Journal,
     *,
@@ -107,7 +114,7 @@ def label(
     seed: int = 0,
     on_done: Callable[[int], None] = lambda done: None,
     should_stop: Callable[[], bool] = lambda: False,
-) -> Labelled | None:
+) -> LabellingResult | None:
     """Label every pair of a record's responses, asking in both orders. Returns None if `should_stop` interrupted.
 
     A comparison's outcome is the mean probability over both orders, so position bias cancels, clamped to
@@ -116,15 +123,15 @@ def label(
     """
 
     def ask(record: Example, i: int, j: int, a: str, b: str) -> str:
-        principle = drawn(principles, record.id, i * 1000 + j, seed)
-        return question(principles, principle.choice, record, a, b)
+        principle = sample_principle(principles, record.id, i * 1000 + j, seed)
+        return build_comparison_prompt(principles, principle.choice, record, a, b)
 
     def is_swapped(record: Example, i: int, j: int) -> bool:
-        return chance(record.id, i * 1000 + j, f"order {seed}") % 2 == 1
+        return stable_random_int(record.id, i * 1000 + j, f"order {seed}") % 2 == 1
 
     once = None if both_orders else is_swapped
     required_answers = 2 if both_orders else 1
-    pairs = in_both_orders(records, chat, ask, journal, once=once, on_done=on_done, should_stop=should_stop)
+    pairs = compare_in_both_orders(records, chat, ask, journal, once=once, on_done=on_done, should_stop=should_stop)
     if pairs is None:
         return None
     comparisons: dict[str, list[Comparison]] = {record.id: [] for record in records}
@@ -147,4 +154,4 @@ def label(
         if comparisons[record.id]:
             responses = tuple(replace(response, rank=None, score=None) for response in record.responses)
             examples.append(replace(record, responses=responses, comparisons=tuple(comparisons[record.id])))
-    return Labelled(examples, len(pairs), unclear, sum(clear) / max(len(clear), 1))
+    return LabellingResult(examples, len(pairs), unclear, sum(clear) / max(len(clear), 1))

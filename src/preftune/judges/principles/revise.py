@@ -11,21 +11,21 @@ from preftune.config.principles import Principle, Principles
 from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
-from preftune.judges.client import TRIAL, Trial
+from preftune.judges.client import TRIAL_REPLIES, FailFastGuard
 from preftune.judges.completion import CUT, EMPTY, FAILED, Reply
-from preftune.judges.principles.chat import Chat
+from preftune.judges.principles.chat import ChatModel
 from preftune.language import t
 from preftune.sampling.journal import Journal
 
 
-def chance(record: str, number: int, seed: int | str) -> int:
+def stable_random_int(record: str, number: int, seed: int | str) -> int:
     """Return a pseudo-random integer that depends only on the seed, the record id and the number."""
     return int.from_bytes(hashlib.blake2b(f"{seed} {record} {number}".encode(), digest_size=8).digest(), "little")
 
 
-def drawn(principles: Principles, record: str, number: int, seed: int) -> Principle:
+def sample_principle(principles: Principles, record: str, number: int, seed: int) -> Principle:
     """Sample the principle for one question."""
-    return principles.principles[chance(record, number, seed) % len(principles.principles)]
+    return principles.principles[stable_random_int(record, number, seed) % len(principles.principles)]
 
 
 @dataclass(frozen=True)
@@ -56,9 +56,9 @@ class RevisionStage:
         return turns
 
 
-def revise(
+def critique_and_revise(
     records: Sequence[Example],
-    chat: Chat,
+    chat: ChatModel,
     principles: Principles,
     rounds: int,
     journal: Journal,
@@ -74,13 +74,15 @@ def revise(
     first answers are unusable.
     """
     replies = {record.id: _given_replies(record) for record in records}
-    trial = Trial[Reply](lambda reply: bool(_usable(reply)), _useless, min(TRIAL, max(len(records), 1)))
+    trial = FailFastGuard[Reply](
+        lambda reply: bool(_is_usable(reply)), _unusable_answers_error, min(TRIAL_REPLIES, max(len(records), 1))
+    )
     for line in journal.samples():
         reply = Reply(line["text"], line.get("why", ""))
         if reply.why == FAILED:
             continue
         replies[line["prompt"]][line["number"]] = reply
-        trial.passed = trial.passed or _usable(reply)
+        trial.passed = trial.passed or _is_usable(reply)
     stages = list(map(RevisionStage, range(2 * rounds + 1)))
     # A record with an unusable answer skips its remaining stages, which count as done.
     done = sum(len(by_stage) if _all_usable(by_stage) else len(stages) for by_stage in replies.values())
@@ -94,17 +96,19 @@ def revise(
         conversations = []
         for record in todo:
             earlier = [replies[record.id][n].text for n in range(stage.number)]
-            conversations.append(stage.asks(record, earlier, drawn(principles, record.id, stage.round, seed)))
+            conversations.append(
+                stage.asks(record, earlier, sample_principle(principles, record.id, stage.round, seed))
+            )
         answered = 0
         for index, reply in trial(chat.replies(conversations, seed + stage.number, should_stop)):
             journal.add({"prompt": todo[index].id, "number": stage.number, "text": reply.text, "why": reply.why})
             replies[todo[index].id][stage.number] = reply
             answered += 1
-            done += 1 if _usable(reply) else len(stages) - stage.number
+            done += 1 if _is_usable(reply) else len(stages) - stage.number
             on_done(done)
         if answered < len(todo):
             return None
-    return [_revised(record, replies[record.id], principles, rounds, seed) for record in records]
+    return [_build_revised_record(record, replies[record.id], principles, rounds, seed) for record in records]
 
 
 def _given_replies(record: Example) -> dict[int, Reply]:
@@ -116,29 +120,31 @@ def _given_replies(record: Example) -> dict[int, Reply]:
 
 
 def _all_usable(replies: dict[int, Reply]) -> bool:
-    return all(map(_usable, replies.values()))
+    return all(map(_is_usable, replies.values()))
 
 
-def _usable(reply: Reply) -> bool:
+def _is_usable(reply: Reply) -> bool:
     """Return whether the next stage can build on this answer."""
     return bool(reply.text) and reply.why in ("", CUT)
 
 
-def _useless(last: Reply, count: int) -> UserError:
+def _unusable_answers_error(last: Reply, count: int) -> UserError:
     fix = "Raise --max-new-tokens, or choose another model." if last.is_cut else "Choose another model."
     return UserError(t("the model's answers are {why}", t(last.why or EMPTY)), where="--model", fix=fix)
 
 
-def _revised(record: Example, replies: dict[int, Reply], principles: Principles, rounds: int, seed: int) -> Example:
+def _build_revised_record(
+    record: Example, replies: dict[int, Reply], principles: Principles, rounds: int, seed: int
+) -> Example:
     responses = []
     for number in range(rounds + 1):
         reply = replies.get(2 * number)
-        if reply is None or not _usable(reply):
+        if reply is None or not _is_usable(reply):
             break
         meta: dict[str, Any] = {"round": number}
         if number:
             meta |= {
-                "principle": drawn(principles, record.id, number, seed).name,
+                "principle": sample_principle(principles, record.id, number, seed).name,
                 "critique": replies[2 * number - 1].text,
             }
         responses.append(Response(reply.text, rank=rounds + 1 - number, finished=reply.why != CUT, meta=meta))

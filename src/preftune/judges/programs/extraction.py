@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import re
 
-from preftune.judges.completion import end_of_thoughts
+from preftune.judges.completion import find_answer_start
 
 _FENCED = re.compile(r"```(?:python3?|py)?[ \t]*\r?\n(.*?)(?:\n```|\Z)", re.DOTALL)
 
 
-def program_in(text: str) -> str:
+def extract_program(text: str) -> str:
     """Return the last code block that defines something, or else the last block, or else the whole answer."""
-    answer = text[end_of_thoughts(text) :]
+    answer = text[find_answer_start(text) :]
     blocks = _FENCED.findall(answer)
     # An example of the program's use may follow it.
     defining = [block for block in blocks if re.search(r"^(def|class) ", block, re.MULTILINE)]
@@ -20,8 +20,8 @@ def program_in(text: str) -> str:
 
 def complete_program(text: str, starter_code: str) -> str:
     """Return the program of a response, appended to `starter_code` if it is only the body of a function."""
-    program = program_in(text)
-    answer = text[end_of_thoughts(text) :]
+    program = extract_program(text)
+    answer = text[find_answer_start(text) :]
     body = program if _FENCED.search(answer) else answer
     is_body = re.match(r"\s*^(  |\t)", body, re.MULTILINE)  # One space may only separate it from the prompt.
     if starter_code and is_body:

@@ -10,7 +10,7 @@ from typing import Any
 
 from preftune.data.records import Example
 from preftune.judges.programs.collection import CodeTest, collect_tests, parse_tests
-from preftune.judges.programs.extraction import program_in
+from preftune.judges.programs.extraction import extract_program
 from preftune.language import t
 
 DEFAULT_COLUMN = "tests"
@@ -118,7 +118,7 @@ def _read_starter_code(example: Example, entry_point: str) -> tuple[str, str]:
         prompt = example.prompt
     else:
         prompt = example.prompt[-1].content
-    code = program_in(str(prompt))
+    code = extract_program(str(prompt))
     for ending in ("", "\n    pass"):
         try:
             statements = parse_tests(code + ending).body

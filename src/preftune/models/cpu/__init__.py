@@ -16,23 +16,23 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from preftune.config.earlier import variable
-from preftune.language import spoken, t
+from preftune.config.earlier import get_env_variable
+from preftune.language import t, translate_for_terminal
 
 log = logging.getLogger(__name__)
-SWITCH = "PREFTUNE_CPU"
+CPU_KERNELS_VARIABLE = "PREFTUNE_CPU"
 """Environment variable: `off` leaves everything to PyTorch."""
-Example = Callable[[torch.dtype], tuple[Any, ...]]
+ExampleArguments = Callable[[torch.dtype], tuple[Any, ...]]
 """Creates small example arguments of an operation, in a given dtype."""
 F = TypeVar("F", bound=Callable[..., Any])
 
 
-def wanted() -> bool:
+def cpu_kernels_enabled() -> bool:
     """Return whether the CPU optimisations are enabled."""
-    return variable(SWITCH) != "off"
+    return get_env_variable(CPU_KERNELS_VARIABLE) != "off"
 
 
-class Compiled:
+class CpuKernelDispatcher:
     """Decides, once per process, which operations run compiled.
 
     Each is compiled on first use, or read from numba's cache, and compared with its PyTorch implementation on a small
@@ -40,15 +40,15 @@ class Compiled:
     """
 
     def __init__(self) -> None:
-        self.on = wanted()
+        self.on = cpu_kernels_enabled()
         self.stand_ins: dict[str, Callable[..., Any]] | None = None
         """During memory planning: replacements that run on tensors without data. PyTorch runs the other operations."""
         self._compared: set[tuple[str, torch.dtype]] = set()
         self._lock = threading.RLock()
         self._announced = False
 
-    def version(
-        self, name: str, plain: Callable[..., Any], example: Example, arguments: tuple[Any, ...]
+    def get_compiled(
+        self, name: str, plain: Callable[..., Any], example: ExampleArguments, arguments: tuple[Any, ...]
     ) -> Callable[..., Any] | None:
         """Return the compiled version of an operation; None if PyTorch must run it, for instance on a GPU."""
         if self.stand_ins is not None:
@@ -86,27 +86,27 @@ class Compiled:
 
     def _announce_compiling(self) -> None:
         if not self._announced:
-            log.warning(spoken(t("Compiling for this CPU, once: up to a minute in all.")))
+            log.warning(translate_for_terminal(t("Compiling for this CPU, once: up to a minute in all.")))
         self._announced = True
 
 
-COMPILED = Compiled()
+COMPILED = CpuKernelDispatcher()
 
 
-def faster(name: str, example: Example) -> Callable[[F], F]:
+def with_cpu_kernel(name: str, example: ExampleArguments) -> Callable[[F], F]:
     """Decorate a PyTorch operation that has a compiled version. `example` gives arguments to compare the two on."""
 
     def mark(plain: F) -> F:
         @functools.wraps(plain)
         def call(*arguments: Any) -> Any:
-            return (COMPILED.version(name, plain, example, arguments) or plain)(*arguments)
+            return (COMPILED.get_compiled(name, plain, example, arguments) or plain)(*arguments)
 
         return call  # type: ignore[return-value]
 
     return mark
 
 
-def _compare(run: Callable[..., Any], plain: Callable[..., Any], example: Example, dtype: torch.dtype) -> None:
+def _compare(run: Callable[..., Any], plain: Callable[..., Any], example: ExampleArguments, dtype: torch.dtype) -> None:
     """Raise ArithmeticError if the results or gradients of the two versions differ by more than rounding."""
     tolerance = 1e-4 if dtype == torch.float32 else 2e-2
     for actual, expected in zip(_outcome(run, example, dtype), _outcome(plain, example, dtype), strict=True):
@@ -119,7 +119,7 @@ def _identity(tensor: Tensor) -> Tensor:
     return tensor
 
 
-def _outcome(run: Callable[..., Any], example: Example, dtype: torch.dtype) -> list[Tensor]:
+def _outcome(run: Callable[..., Any], example: ExampleArguments, dtype: torch.dtype) -> list[Tensor]:
     """Run an operation on the example, and return its results and the gradients of its arguments."""
     # Hide these saved tensors from activation checkpointing, which counts the tensors saved inside it.
     hooks = torch.autograd.graph.saved_tensors_hooks(_identity, _identity)

@@ -23,11 +23,11 @@ helper = njit(fastmath={"contract"}, error_model="numpy")
 
 LANES = 16
 """Floats per SIMD vector. Buffers have room for whole vectors after their last column."""
-HEIGHT = 6
+TILE_ROWS = 6
 """Rows that a matmul tile computes at once."""
-QUERIES = 48
+QUERY_BLOCK = 48
 """Queries whose attention scores are computed together, so that they stay in the core's cache."""
-HIDDEN = np.float32(-1e30)
+MASKED_SCORE = np.float32(-1e30)
 """Attention score of a masked key."""
 ZERO = np.float32(0)
 ONE = np.float32(1)
@@ -36,23 +36,23 @@ ONE = np.float32(1)
 # --- scalars and vectors ----------------------------------------------------------------------------------------------
 
 
-def read(line, i):
+def read_float(line, i):
     """Return the i-th element of a float32 or bf16 array, as float32."""
 
 
-def write(line, i, x):
+def write_float(line, i, x):
     """Set the i-th element of a float32 or bf16 array, rounding to nearest."""
 
 
-@overload(read, jit_options={"fastmath": {"contract"}})
-def _read(line, i):
+@overload(read_float, jit_options={"fastmath": {"contract"}})
+def _overload_read_float(line, i):
     if line.dtype == types.int16:
         return lambda line, i: np.int32(np.int32(line[i]) << 16).view(np.float32)
     return lambda line, i: line[i]
 
 
-@overload(write, jit_options={"fastmath": {"contract"}})
-def _write(line, i, x):
+@overload(write_float, jit_options={"fastmath": {"contract"}})
+def _overload_write_float(line, i, x):
     def write_bf16(line, i, x):
         bits = np.float32(x).view(np.int32)
         rounded = np.int32(bits + 0x7FFF + ((bits >> 16) & 1)) >> 16
@@ -84,16 +84,16 @@ def exp(x):
 
 
 @njit(fastmath={"nnan", "nsz"}, error_model="numpy")
-def largest(line, count):
+def max_of_prefix(line, count):
     """Return the largest of the first `count` elements. This is vectorised because NaN may be ignored."""
-    top = read(line, 0)
+    top = read_float(line, 0)
     for i in range(count):
-        top = max(top, read(line, i))
+        top = max(top, read_float(line, i))
     return top
 
 
 @helper
-def up(n, multiple):
+def round_up(n, multiple):
     """Round n up to a multiple."""
     return (n + multiple - 1) // multiple * multiple
 
@@ -119,7 +119,7 @@ def _clear(x, columns):
 # --- matmul -----------------------------------------------------------------------------------------------------------
 
 
-def _tile(bf16: bool) -> Any:
+def _make_tile_intrinsic(bf16: bool) -> Any:
     """Build the intrinsic c [6, 16] += a [6, inner] @ b [inner, 16], where b is float32 or `bf16`.
 
     It keeps c in registers, which LLVM does not do by itself. Addresses and strides are in bytes.
@@ -139,7 +139,7 @@ def _tile(bf16: bool) -> Any:
         )
         sums = [
             (cgutils.alloca_once(builder, floats), pointer(c, c_row, ir.Constant(i64, i), floats))
-            for i in range(HEIGHT)
+            for i in range(TILE_ROWS)
         ]
         for total, c_pointer in sums:
             builder.store(builder.load(c_pointer, align=4), total)
@@ -166,32 +166,32 @@ def _tile(bf16: bool) -> Any:
     return tile
 
 
-_tile_of_floats = _tile(bf16=False)
-_tile_of_halves = _tile(bf16=True)
+_float32_tile = _make_tile_intrinsic(bf16=False)
+_bf16_tile = _make_tile_intrinsic(bf16=True)
 
 
 @helper
-def add_product(a, b, c, rows, inner, columns):
+def add_matmul(a, b, c, rows, inner, columns):
     """Compute c[:rows, :columns] += a[:rows, :inner] @ b[:inner, :columns]; a and c are float32, b may be bf16.
 
     It reads and writes whole tiles: `rows` up to the next multiple of 6, `columns` up to the next multiple of 16.
     """
     for j in range(0, columns, LANES):
-        for i in range(0, rows, HEIGHT):
+        for i in range(0, rows, TILE_ROWS):
             left = a.ctypes.data + i * a.strides[0]
             right = b.ctypes.data + j * b.itemsize
             out = c.ctypes.data + i * c.strides[0] + 4 * j
             if b.itemsize == 2:
-                _tile_of_halves(left, a.strides[0], a.strides[1], right, b.strides[0], out, c.strides[0], inner)
+                _bf16_tile(left, a.strides[0], a.strides[1], right, b.strides[0], out, c.strides[0], inner)
             else:
-                _tile_of_floats(left, a.strides[0], a.strides[1], right, b.strides[0], out, c.strides[0], inner)
+                _float32_tile(left, a.strides[0], a.strides[1], right, b.strides[0], out, c.strides[0], inner)
 
 
 # --- attention over packed records ------------------------------------------------------------------------------------
 
 
 @helper
-def _copy(x, rows, start, count, head, scale, out):
+def _copy_head(x, rows, start, count, head, scale, out):
     """Set out[i] to scale times a head's vector at token `start + i`, which is row `rows[start + i]` of x."""
     for i in range(count):
         for c in range(x.shape[2]):
@@ -199,7 +199,7 @@ def _copy(x, rows, start, count, head, scale, out):
 
 
 @helper
-def _move(x, start, count, out, first, head):
+def _move_to_head(x, start, count, out, first, head):
     """Move `count` rows of x, from `start`, into a head of `out`, from token `first`; zero them in x."""
     for i in range(count):
         for c in range(x.shape[1]):
@@ -208,7 +208,7 @@ def _move(x, start, count, out, first, head):
 
 
 @helper
-def _hide(line, value, position, window, low, padded):
+def _mask_invisible_keys(line, value, position, window, low, padded):
     """Fill the keys that the query at `position` can't see. `line` holds `padded` keys, starting at position `low`."""
     _fill(line, 0, position - window + 1 - low, value)
     _fill(line, position + 1 - low, padded, value)
@@ -230,32 +230,32 @@ def attention(thread, threads, q, k, v, rows, branches, records, shared, window,
     capacity = longest + 128
     keys = zeros(width, capacity)
     values = zeros(capacity, width)
-    queries = zeros(QUERIES, width)
-    result = zeros(QUERIES, width)
-    scores = zeros(QUERIES, capacity)
+    queries = zeros(QUERY_BLOCK, width)
+    result = zeros(QUERY_BLOCK, width)
+    scores = zeros(QUERY_BLOCK, capacity)
     for part in range(thread, (len(records) - 1) * k.shape[1], threads):
         record = part // k.shape[1]
         head = part % k.shape[1]
         for branch in range(records[record], records[record + 1]):
             start, count, position = branches[branch]
-            _copy(k, rows, start, count, head, ONE, keys.T[position:])
-            _copy(v, rows, start, count, head, ONE, values[position:])
+            _copy_head(k, rows, start, count, head, ONE, keys.T[position:])
+            _copy_head(v, rows, start, count, head, ONE, values[position:])
             first_query = shared if record > 0 and position == 0 else 0
             for h in range(head * heads, (head + 1) * heads):
-                for top in range(first_query, count, QUERIES):
-                    block = min(QUERIES, count - top)
+                for top in range(first_query, count, QUERY_BLOCK):
+                    block = min(QUERY_BLOCK, count - top)
                     low = max(position + top - window + 1, 0) // LANES * LANES
                     visible = position + top + block - low
-                    padded = up(visible + HEIGHT, 64)  # loops over whole vectors are several times as fast
-                    _copy(q, rows, start + top, block, h, scaling, queries)
+                    padded = round_up(visible + TILE_ROWS, 64)  # loops over whole vectors are several times as fast
+                    _copy_head(q, rows, start + top, block, h, scaling, queries)
                     _clear(scores, padded)
                     _clear(result, width)
-                    add_product(queries, keys[:, low:], scores, block, width, visible)
+                    add_matmul(queries, keys[:, low:], scores, block, width, visible)
                     for i in range(block):
                         line = scores[i]
                         total = ZERO
-                        _hide(line, HIDDEN, position + top + i, window, low, padded)
-                        highest = largest(line, padded)
+                        _mask_invisible_keys(line, MASKED_SCORE, position + top + i, window, low, padded)
+                        highest = max_of_prefix(line, padded)
                         for c in range(padded):
                             weight = exp(line[c] - highest)
                             line[c] = weight
@@ -263,7 +263,7 @@ def attention(thread, threads, q, k, v, rows, branches, records, shared, window,
                         lse[rows[start + top + i], h] = highest + math.log(total)
                         for c in range(padded):
                             line[c] /= total
-                    add_product(scores, values[low:], result, block, visible, width)
+                    add_matmul(scores, values[low:], result, block, visible, width)
                     for i in range(block):
                         for c in range(width):
                             out[rows[start + top + i], h, c] = result[i, c]
@@ -288,39 +288,39 @@ def attention_backward(
     key_rows = zeros(capacity, width)
     d_keys = zeros(capacity, width)
     d_values = zeros(capacity, width)
-    queries = zeros(QUERIES, width)
-    d_out = zeros(QUERIES, width)
-    result = zeros(QUERIES, width)
-    weights = zeros(QUERIES, capacity)
-    d_scores = zeros(QUERIES, capacity)
+    queries = zeros(QUERY_BLOCK, width)
+    d_out = zeros(QUERY_BLOCK, width)
+    result = zeros(QUERY_BLOCK, width)
+    weights = zeros(QUERY_BLOCK, capacity)
+    d_scores = zeros(QUERY_BLOCK, capacity)
     for part in range(thread, (len(records) - 1) * k.shape[1], threads):
         record = part // k.shape[1]
         head = part % k.shape[1]
         for branch in range(records[record], records[record + 1]):
             start, count, position = branches[branch]
-            _copy(k, rows, start, count, head, ONE, keys.T[position:])
-            _copy(k, rows, start, count, head, ONE, key_rows[position:])
-            _copy(v, rows, start, count, head, ONE, values.T[position:])
+            _copy_head(k, rows, start, count, head, ONE, keys.T[position:])
+            _copy_head(k, rows, start, count, head, ONE, key_rows[position:])
+            _copy_head(v, rows, start, count, head, ONE, values.T[position:])
             first_query = shared if record > 0 and position == 0 else 0
             for h in range(head * heads, (head + 1) * heads):
-                for top in range(first_query, count, QUERIES):
-                    block = min(QUERIES, count - top)
+                for top in range(first_query, count, QUERY_BLOCK):
+                    block = min(QUERY_BLOCK, count - top)
                     low = max(position + top - window + 1, 0) // LANES * LANES
                     visible = position + top + block - low
-                    padded = up(visible + HEIGHT, 64)
-                    _copy(q, rows, start + top, block, h, scaling, queries)
-                    _copy(grad, rows, start + top, block, h, ONE, d_out)
+                    padded = round_up(visible + TILE_ROWS, 64)
+                    _copy_head(q, rows, start + top, block, h, scaling, queries)
+                    _copy_head(grad, rows, start + top, block, h, ONE, d_out)
                     _clear(weights, padded)
                     _clear(d_scores, padded)
                     _clear(result, width)
-                    add_product(queries, keys[:, low:], weights, block, width, visible)
-                    add_product(d_out, values[:, low:], d_scores, block, width, visible)
+                    add_matmul(queries, keys[:, low:], weights, block, width, visible)
+                    add_matmul(d_out, values[:, low:], d_scores, block, width, visible)
                     for i in range(block):
                         line = weights[i]
                         d_line = d_scores[i]
                         mean = ZERO
-                        _hide(line, HIDDEN, position + top + i, window, low, padded)
-                        _hide(d_line, ZERO, position + top + i, window, low, padded)
+                        _mask_invisible_keys(line, MASKED_SCORE, position + top + i, window, low, padded)
+                        _mask_invisible_keys(d_line, ZERO, position + top + i, window, low, padded)
                         offset = lse[rows[start + top + i], h]
                         for c in range(padded):
                             weight = exp(line[c] - offset)
@@ -328,18 +328,18 @@ def attention_backward(
                             mean += weight * d_line[c]
                         for c in range(padded):
                             d_line[c] = line[c] * (d_line[c] - mean)
-                    add_product(d_scores, key_rows[low:], result, block, visible, width)
-                    add_product(weights.T, d_out, d_values[low:], visible, block, width)
-                    add_product(d_scores.T, queries, d_keys[low:], visible, block, width)
+                    add_matmul(d_scores, key_rows[low:], result, block, visible, width)
+                    add_matmul(weights.T, d_out, d_values[low:], visible, block, width)
+                    add_matmul(d_scores.T, queries, d_keys[low:], visible, block, width)
                     for i in range(block):
                         for c in range(width):
                             d_q[rows[start + top + i], h, c] = result[i, c] * scaling
             if branch > records[record]:  # a response: no other branch attends to its tokens
-                _move(d_keys, position, count, d_k, start, head)
-                _move(d_values, position, count, d_v, start, head)
+                _move_to_head(d_keys, position, count, d_k, start, head)
+                _move_to_head(d_values, position, count, d_v, start, head)
         start, count, _ = branches[records[record]]
-        _move(d_keys, 0, count, d_k, start, head)
-        _move(d_values, 0, count, d_v, start, head)
+        _move_to_head(d_keys, 0, count, d_k, start, head)
+        _move_to_head(d_values, 0, count, d_v, start, head)
 
 
 # --- attention of a decoding step -------------------------------------------------------------------------------------
@@ -359,7 +359,7 @@ def _cache_token_and_load_queries(q, k, v, response_keys, response_values, lengt
 
 
 @kernel
-def decode(
+def decode_attention(
     thread,
     threads,
     q,
@@ -384,50 +384,50 @@ def decode(
     """
     heads = q.shape[1] // k.shape[1]
     width = q.shape[2]
-    block = max(QUERIES // heads, 1)
+    block = max(QUERY_BLOCK // heads, 1)
     capacity = prompt_keys.shape[3] + own_keys.shape[3] + 128
-    queries = zeros(block * heads + HEIGHT, width)
-    result = zeros(block * heads + HEIGHT, width)
-    scores = zeros(block * heads + HEIGHT, capacity)
-    scratch = zeros(up(heads, HEIGHT), capacity)
+    queries = zeros(block * heads + TILE_ROWS, width)
+    result = zeros(block * heads + TILE_ROWS, width)
+    scores = zeros(block * heads + TILE_ROWS, capacity)
+    scratch = zeros(round_up(heads, TILE_ROWS), capacity)
     for part in range(thread, len(lengths) * k.shape[1], threads):
         group = part // k.shape[1]
         head = part % k.shape[1]
         prompt = lengths[group]
-        response_start = up(prompt, LANES)  # the scores of the response's tokens follow those of the prompt
+        response_start = round_up(prompt, LANES)  # the scores of the response's tokens follow those of the prompt
         members = slots[group][slots[group] >= 0]
         for first in range(0, len(members), block):
             rows = members[first : first + block]
             _cache_token_and_load_queries(q, k, v, own_keys, own_values, own, rows, head, scaling, queries)
             _clear(scores, response_start)
             _clear(result, width)
-            add_product(queries, prompt_keys[group, head], scores, len(rows) * heads, width, prompt)
+            add_matmul(queries, prompt_keys[group, head], scores, len(rows) * heads, width, prompt)
             for i in range(len(rows)):
                 length = own[rows[i]] + 1
-                padded = up(response_start + length, 64)
+                padded = round_up(response_start + length, 64)
                 outside_window = max(prompt + length - window, 0)
-                _clear(scratch, up(length, LANES))
-                add_product(queries[i * heads :], own_keys[rows[i], head], scratch, heads, width, length)
+                _clear(scratch, round_up(length, LANES))
+                add_matmul(queries[i * heads :], own_keys[rows[i], head], scratch, heads, width, length)
                 for h in range(heads):
                     line = scores[i * heads + h]
                     total = ZERO
                     for c in range(length):
                         line[response_start + c] = scratch[h, c]
-                    _fill(line, 0, min(outside_window, prompt), HIDDEN)
-                    _fill(line, prompt, response_start + max(outside_window - prompt, 0), HIDDEN)
-                    _fill(line, response_start + length, padded, HIDDEN)
-                    highest = largest(line, padded)
+                    _fill(line, 0, min(outside_window, prompt), MASKED_SCORE)
+                    _fill(line, prompt, response_start + max(outside_window - prompt, 0), MASKED_SCORE)
+                    _fill(line, response_start + length, padded, MASKED_SCORE)
+                    highest = max_of_prefix(line, padded)
                     for c in range(padded):
                         weight = exp(line[c] - highest)
                         line[c] = weight
                         total += weight
                     for c in range(padded):
                         line[c] /= total
-            add_product(scores, prompt_values[group, head], result, len(rows) * heads, prompt, width)
+            add_matmul(scores, prompt_values[group, head], result, len(rows) * heads, prompt, width)
             for i in range(len(rows)):
                 _clear(scratch, width)
                 response_weights = scores[i * heads :, response_start:]
-                add_product(response_weights, own_values[rows[i], head], scratch, heads, own[rows[i]] + 1, width)
+                add_matmul(response_weights, own_values[rows[i], head], scratch, heads, own[rows[i]] + 1, width)
                 for h in range(heads):
                     for c in range(width):
                         out[rows[i], head * heads + h, c] = result[i * heads + h, c] + scratch[h, c]
@@ -437,21 +437,21 @@ def decode(
 
 
 @kernel
-def log_sums(thread, threads, logits, scale, lse, entropy):
+def logsumexp_and_entropy(thread, threads, logits, scale, lse, entropy):
     """Compute the log-sum-exp and the entropy (nats) of each row of scale * logits [B, V], for scale > 0."""
     for row in range(thread, len(logits), threads):
         line = logits[row]
-        top = largest(line, len(line))
+        top = max_of_prefix(line, len(line))
         total = 0.0
         weighted_total = 0.0
         for start in range(0, len(line), 512):  # partial sums in float32, their total in float64
             chunk_sum = ZERO
             weighted_chunk_sum = ZERO
             for c in range(start, min(start + 512, len(line))):
-                z = (read(line, c) - top) * scale
+                z = (read_float(line, c) - top) * scale
                 weight = exp(z)
                 chunk_sum += weight
-                weighted_chunk_sum += weight * max(z, HIDDEN)  # 0 * -inf would be NaN
+                weighted_chunk_sum += weight * max(z, MASKED_SCORE)  # 0 * -inf would be NaN
             total += np.float64(chunk_sum)
             weighted_total += np.float64(weighted_chunk_sum)
         lse[row] = math.log(total) + top * scale
@@ -459,7 +459,7 @@ def log_sums(thread, threads, logits, scale, lse, entropy):
 
 
 @kernel
-def log_sums_backward(thread, threads, logits, targets, scale, lse, entropy, grad, grad_entropy, out):
+def logprobs_backward(thread, threads, logits, targets, scale, lse, entropy, grad, grad_entropy, out):
     """Compute the logits' gradients `out` [B, V] from those of the targets' log-probabilities and of the entropies."""
     for row in range(thread, len(logits), threads):
         line = logits[row]
@@ -469,12 +469,12 @@ def log_sums_backward(thread, threads, logits, targets, scale, lse, entropy, gra
         row_entropy = entropy[row]
         d_logp = grad[row]
         d_entropy = grad_entropy[row]
-        logp = read(line, target) * scale - offset
+        logp = read_float(line, target) * scale - offset
         if d_entropy == 0:
             for c in range(len(line)):
-                write(d_line, c, -exp(read(line, c) * scale - offset) * d_logp * scale)
+                write_float(d_line, c, -exp(read_float(line, c) * scale - offset) * d_logp * scale)
         else:
             for c in range(len(line)):
-                z = read(line, c) * scale - offset
-                write(d_line, c, -exp(z) * (d_logp + d_entropy * (max(z, HIDDEN) + row_entropy)) * scale)
-        write(d_line, target, (d_logp - exp(logp) * (d_logp + d_entropy * (logp + row_entropy))) * scale)
+                z = read_float(line, c) * scale - offset
+                write_float(d_line, c, -exp(z) * (d_logp + d_entropy * (max(z, MASKED_SCORE) + row_entropy)) * scale)
+        write_float(d_line, target, (d_logp - exp(logp) * (d_logp + d_entropy * (logp + row_entropy))) * scale)

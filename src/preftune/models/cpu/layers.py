@@ -14,8 +14,8 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from preftune.models import fused
-from preftune.models.cpu import wanted
-from preftune.models.fused import formula_of, replace_forwards
+from preftune.models.cpu import cpu_kernels_enabled
+from preftune.models.fused import get_patched_formula, replace_forwards
 
 
 class RMSNorm(torch.autograd.Function):
@@ -53,7 +53,7 @@ class GatedSiLU(torch.autograd.Function):
         return torch.ops.aten.silu_backward(grad * up, gate), F.silu(gate).mul_(grad)
 
 
-def norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
+def memory_efficient_rms_norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
     """Apply RMSNorm: the memory-efficient one if input and weight share a dtype precise enough to sum squares."""
     if x.dtype == weight.dtype and x.itemsize >= 4:
         normed: Tensor = RMSNorm.apply(x, weight, eps)
@@ -61,14 +61,14 @@ def norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
     return fused.norm(x, weight, eps)
 
 
-def save_memory(model: nn.Module) -> None:
+def use_memory_efficient_layers(model: nn.Module) -> None:
     """Patch a CPU model's norms and feed-forward blocks in place, if they have a known form."""
-    if wanted() and all(parameter.device.type == "cpu" for parameter in model.parameters()):
-        replace_forwards(model, norms=(norm,), gates=(GatedSiLU.apply,))
+    if cpu_kernels_enabled() and all(parameter.device.type == "cpu" for parameter in model.parameters()):
+        replace_forwards(model, norms=(memory_efficient_rms_norm,), gates=(GatedSiLU.apply,))
 
 
-def run_own_code(model: nn.Module) -> None:
+def restore_original_layers(model: nn.Module) -> None:
     """Undo `use_memory_efficient_layers`, for a model that moves to a GPU."""
     for module in model.modules():
-        if formula_of(module) in (norm, GatedSiLU.apply):
+        if get_patched_formula(module) in (memory_efficient_rms_norm, GatedSiLU.apply):
             del module.forward

@@ -11,14 +11,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from preftune.data.packing.batch import Layout
+from preftune.data.packing.batch import PackedLayout
 from preftune.models.cpu import kernels
 
 NO_WINDOW = 2**40
 
 
 @functools.cache
-def _threads(process: int) -> ThreadPoolExecutor:
+def _get_thread_pool(process: int) -> ThreadPoolExecutor:
     """Return the thread pool of a process: a forked process needs its own. Idle threads sleep."""
     return ThreadPoolExecutor(os.cpu_count(), "preftune-cpu")
 
@@ -33,18 +33,18 @@ def _to_kernel_argument(value: Any) -> Any:
     return tensor.numpy()
 
 
-def _run(kernel: Any, *arguments: Any) -> None:
+def _run_kernel(kernel: Any, *arguments: Any) -> None:
     """Run a kernel on as many threads as PyTorch uses."""
     arrays = [_to_kernel_argument(argument) for argument in arguments]
     count = torch.get_num_threads()
-    pool = _threads(os.getpid())
+    pool = _get_thread_pool(os.getpid())
     futures = [pool.submit(kernel, thread, count, *arrays) for thread in range(1, count)]
     kernel(0, count, *arrays)
     for future in futures:
         future.result()
 
 
-def _dtype(*tensors: Tensor) -> torch.dtype | None:
+def _supported_dtype(*tensors: Tensor) -> torch.dtype | None:
     """Return the last tensor's dtype if the kernels support all tensors (float32 or bf16 on a CPU), else None."""
     supported = all(x.device.type == "cpu" and x.dtype in (torch.float32, torch.bfloat16) for x in tensors)
     return tensors[-1].dtype if supported else None
@@ -61,15 +61,15 @@ def _supports_attention(q: Tensor, v: Tensor, softcap: Any, sinks: Any) -> bool:
 
 
 def _accepts_attention(
-    q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: Any, scaling: float, softcap: Any, sinks: Any
+    q: Tensor, k: Tensor, v: Tensor, layout: PackedLayout, window: Any, scaling: float, softcap: Any, sinks: Any
 ) -> Any:
-    if _supports_attention(q, v, softcap, sinks) and _dtype(q, k, v):
+    if _supports_attention(q, v, softcap, sinks) and _supported_dtype(q, k, v):
         return torch.float32  # one kernel for both dtypes
     return None
 
 
 def _attention(
-    q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: int | None, scaling: float, softcap: Any, sinks: Any
+    q: Tensor, k: Tensor, v: Tensor, layout: PackedLayout, window: int | None, scaling: float, softcap: Any, sinks: Any
 ) -> Any:
     return _Attention.apply(q, k, v, layout, window, scaling)
 
@@ -79,14 +79,14 @@ class _Attention(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, q: Tensor, k: Tensor, v: Tensor, layout: Layout, window: int | None, scaling: float
+        ctx: Any, q: Tensor, k: Tensor, v: Tensor, layout: PackedLayout, window: int | None, scaling: float
     ) -> Tensor:
         ctx.dtypes = q.dtype, k.dtype, v.dtype
         q, k, v = (x.transpose(0, 1).float().contiguous() for x in (q, k, v))
-        ctx.options = *_tables(layout), layout.shared, window or NO_WINDOW, np.float32(scaling)
+        ctx.options = *_build_layout_tables(layout), layout.shared, window or NO_WINDOW, np.float32(scaling)
         out = torch.empty_like(q)
         lse = q.new_empty(q.shape[:2])
-        _run(kernels.attention, q, k, v, *ctx.options, out, lse)
+        _run_kernel(kernels.attention, q, k, v, *ctx.options, out, lse)
         ctx.save_for_backward(q, k, v, lse)
         return out.to(ctx.dtypes[2]).transpose(0, 1)
 
@@ -98,7 +98,7 @@ class _Attention(torch.autograd.Function):
         d_k = k.new_empty((len(rows), *k.shape[1:]))
         d_v = v.new_empty((len(rows), *v.shape[1:]))
         grad = grad.transpose(0, 1).float().contiguous()
-        _run(kernels.attention_backward, q, k, v, grad, lse, *ctx.options, d_q, d_k, d_v)
+        _run_kernel(kernels.attention_backward, q, k, v, grad, lse, *ctx.options, d_q, d_k, d_v)
         if shared:
             d_k = torch.zeros_like(k).index_add_(0, rows, d_k)
             d_v = torch.zeros_like(k).index_add_(0, rows, d_v)
@@ -107,7 +107,7 @@ class _Attention(torch.autograd.Function):
 
 
 @functools.lru_cache(maxsize=16)
-def _tables(layout: Layout) -> tuple[Tensor, np.ndarray, np.ndarray]:
+def _build_layout_tables(layout: PackedLayout) -> tuple[Tensor, np.ndarray, np.ndarray]:
     """Return the layout as the kernel reads it: each token's row, the branches, and each record's first branch."""
     branches = []
     records = [0]
@@ -129,7 +129,7 @@ def _accepts_decoding(q: Tensor, k: Tensor, v: Tensor, *rest: Any) -> torch.dtyp
     *_, softcap, sinks = rest
     if not _supports_attention(q, v, softcap, sinks):
         return None
-    return _dtype(q, k, v)
+    return _supported_dtype(q, k, v)
 
 
 def _decode_attention(q: Tensor, k: Tensor, v: Tensor, *rest: Any) -> Tensor:
@@ -139,7 +139,19 @@ def _decode_attention(q: Tensor, k: Tensor, v: Tensor, *rest: Any) -> Tensor:
     k = k.contiguous()
     v = v.contiguous()
     lengths = rows.prompt.new_zeros(len(rows.slots)).scatter_(0, rows.place // rows.slots.shape[1], rows.prompt)
-    _run(kernels.decode, q, k, v, *cache, rows.slots, lengths, rows.own, window or NO_WINDOW, np.float32(scaling), out)
+    _run_kernel(
+        kernels.decode_attention,
+        q,
+        k,
+        v,
+        *cache,
+        rows.slots,
+        lengths,
+        rows.own,
+        window or NO_WINDOW,
+        np.float32(scaling),
+        out,
+    )
     return out.to(v.dtype)
 
 
@@ -147,7 +159,7 @@ def _decode_attention(q: Tensor, k: Tensor, v: Tensor, *rest: Any) -> Tensor:
 
 
 def _accepts_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> torch.dtype | None:
-    return _dtype(logits) if scale > 0 else None
+    return _supported_dtype(logits) if scale > 0 else None
 
 
 def _token_logprobs(logits: Tensor, targets: Tensor, scale: float, with_entropy: bool) -> tuple[Tensor, ...]:
@@ -164,7 +176,7 @@ class _LogProbs(torch.autograd.Function):
         ctx.scale = scale
         lse = logits.new_empty(len(logits), dtype=torch.float32)
         entropy = logits.new_empty(len(logits), dtype=torch.float32)
-        _run(kernels.log_sums, logits, np.float32(scale), lse, entropy)
+        _run_kernel(kernels.logsumexp_and_entropy, logits, np.float32(scale), lse, entropy)
         ctx.save_for_backward(logits, targets, lse, entropy)
         return logits.gather(1, targets.unsqueeze(1)).squeeze(1).float() * scale - lse, entropy
 
@@ -173,7 +185,9 @@ class _LogProbs(torch.autograd.Function):
         logits, targets, lse, entropy = ctx.saved_tensors
         out = torch.empty_like(logits)
         grads = grad.contiguous(), grad_entropy.contiguous()
-        _run(kernels.log_sums_backward, logits, targets.contiguous(), np.float32(ctx.scale), lse, entropy, *grads, out)
+        _run_kernel(
+            kernels.logprobs_backward, logits, targets.contiguous(), np.float32(ctx.scale), lse, entropy, *grads, out
+        )
         return out, None, None
 
 

@@ -18,7 +18,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Protocol
 
-from preftune.runs.manifest import Status, flat
+from preftune.runs.manifest import RunStatus, flatten_redacted
 
 
 @dataclass(frozen=True)
@@ -32,7 +32,7 @@ class TrackedRun:
     config: Mapping[str, Any]
 
 
-Answers = Sequence[tuple[str, str]]
+PromptResponsePairs = Sequence[tuple[str, str]]
 """Prompts, each with the model's response."""
 
 
@@ -45,10 +45,10 @@ class TrackerTarget(Protocol):
     def log(self, step: int, values: Mapping[str, float]) -> None:
         """Log the metrics of one step."""
 
-    def show(self, step: int, answers: Answers) -> None:
+    def show(self, step: int, answers: PromptResponsePairs) -> None:
         """Log the model's sample responses after this step."""
 
-    def finish(self, status: Status) -> None:
+    def finish(self, status: RunStatus) -> None:
         """Flush and close the run."""
 
 
@@ -56,7 +56,7 @@ def _indent_as_code(text: str) -> str:
     return "\n".join(f"    {line}" for line in text.splitlines() or [""])
 
 
-def as_text(answers: Answers) -> str:
+def responses_to_markdown(answers: PromptResponsePairs) -> str:
     """Render prompts and responses as Markdown, in code blocks so that their content is not interpreted."""
     return "\n\n".join(
         f"**Prompt**\n\n{_indent_as_code(prompt)}\n\n**Response**\n\n{_indent_as_code(response)}"
@@ -86,13 +86,15 @@ class TensorBoard:
         self._file.add_event(self._event(wall_time=time.time(), step=step, summary=summary))
         self._file.flush()
 
-    def show(self, step: int, answers: Answers) -> None:
+    def show(self, step: int, answers: PromptResponsePairs) -> None:
         self._file.add_event(
-            self._event(wall_time=time.time(), step=step, summary=self._text("responses", as_text(answers)))
+            self._event(
+                wall_time=time.time(), step=step, summary=self._text("responses", responses_to_markdown(answers))
+            )
         )
         self._file.flush()
 
-    def finish(self, status: Status) -> None:
+    def finish(self, status: RunStatus) -> None:
         """Close the file."""
         self._file.close()
 
@@ -122,13 +124,13 @@ class Wandb:
     def log(self, step: int, values: Mapping[str, float]) -> None:
         self._run.log({**values, "train/global_step": step})
 
-    def show(self, step: int, answers: Answers) -> None:
+    def show(self, step: int, answers: PromptResponsePairs) -> None:
         import wandb
 
         table = wandb.Table(columns=["prompt", "response"], data=[list(answer) for answer in answers])
         self._run.log({"responses": table, "train/global_step": step})
 
-    def finish(self, status: Status) -> None:
+    def finish(self, status: RunStatus) -> None:
         """Flush and close the run."""
         self._run.finish(exit_code=0 if status in ("finished", "interrupted") else 1)
 
@@ -149,13 +151,13 @@ class Trackio:
     def log(self, step: int, values: Mapping[str, float]) -> None:
         self._run.log({**values, "train/global_step": step}, step=step)
 
-    def show(self, step: int, answers: Answers) -> None:
+    def show(self, step: int, answers: PromptResponsePairs) -> None:
         import trackio
 
         table = trackio.Table(columns=["prompt", "response"], data=[list(answer) for answer in answers])
         self._run.log({"responses": table, "train/global_step": step}, step=step)
 
-    def finish(self, status: Status) -> None:
+    def finish(self, status: RunStatus) -> None:
         """Flush and close the run."""
         self._run.finish()
 
@@ -199,12 +201,12 @@ class SwanLab:
     def log(self, step: int, values: Mapping[str, float]) -> None:
         self._run.log(dict(values), step=step)
 
-    def show(self, step: int, answers: Answers) -> None:
+    def show(self, step: int, answers: PromptResponsePairs) -> None:
         import swanlab
 
-        self._run.log({"responses": swanlab.Text(as_text(answers))}, step=step)
+        self._run.log({"responses": swanlab.Text(responses_to_markdown(answers))}, step=step)
 
-    def finish(self, status: Status) -> None:
+    def finish(self, status: RunStatus) -> None:
         """Flush and close the run."""
         self._run.finish(state={"finished": "success", "interrupted": "aborted"}.get(status, "crashed"))
 
@@ -224,7 +226,9 @@ class MLflow:
             self._client.update_run(self._id, status="RUNNING")
         else:
             self._id = mlflow.start_run(run_name=run.name, tags={"preftune": run.id}).info.run_id
-            settings = [Param(mlflow_name(key), str(value)[:6000]) for key, value in flat(run.config)]
+            settings = [
+                Param(sanitize_mlflow_name(key), str(value)[:6000]) for key, value in flatten_redacted(run.config)
+            ]
             for start in range(0, len(settings), 100):  # MLflow's batch limit
                 self._client.log_batch(self._id, params=settings[start : start + 100])
         # mlflow-skinny can log without Flask, but has no UI.
@@ -234,19 +238,20 @@ class MLflow:
     def log(self, step: int, values: Mapping[str, float]) -> None:
         now = int(time.time() * 1000)
         self._client.log_batch(
-            self._id, metrics=[self._metric(mlflow_name(name), value, now, step) for name, value in values.items()]
+            self._id,
+            metrics=[self._metric(sanitize_mlflow_name(name), value, now, step) for name, value in values.items()],
         )
 
-    def show(self, step: int, answers: Answers) -> None:
-        self._client.log_text(self._id, as_text(answers), f"responses/step-{step:08}.md")
+    def show(self, step: int, answers: PromptResponsePairs) -> None:
+        self._client.log_text(self._id, responses_to_markdown(answers), f"responses/step-{step:08}.md")
 
-    def finish(self, status: Status) -> None:
+    def finish(self, status: RunStatus) -> None:
         """Record how the run ended."""
         ends = {"finished": "FINISHED", "interrupted": "KILLED"}
         self._client.set_terminated(self._id, ends.get(status, "FAILED"))
 
 
-def mlflow_name(name: str) -> str:
+def sanitize_mlflow_name(name: str) -> str:
     """Return a name that MLflow accepts.
 
     Names of judges and columns may have other characters. These become `_`, and a hash suffix keeps names distinct.
@@ -259,7 +264,7 @@ def mlflow_name(name: str) -> str:
     return f"{plain[:240]} {hashlib.sha256(name.encode()).hexdigest()[:4]}"
 
 
-TARGETS: dict[str, Callable[[TrackedRun], TrackerTarget]] = {
+TRACKER_CLASSES: dict[str, Callable[[TrackedRun], TrackerTarget]] = {
     "tensorboard": TensorBoard,
     "wandb": Wandb,
     "trackio": Trackio,

@@ -23,19 +23,19 @@ from select import select
 from types import TracebackType
 from typing import Any, Self
 
-from preftune.config.foreign import METRICS, METRICS_OF_PREFERENCES
+from preftune.config.foreign import TRL_METRIC_NAMES, TRL_PREFERENCE_METRIC_NAMES
 from preftune.language import t
 from preftune.runs.directory import RESPONSES_FILE
-from preftune.runs.durable import replace_file
+from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsReader
 from preftune.runs.redaction import without_secrets
-from preftune.runs.tracking.targets import TARGETS, TrackedRun, TrackerTarget
+from preftune.runs.tracking.targets import TRACKER_CLASSES, TrackedRun, TrackerTarget
 
-PATIENCE = 30.0
+SHUTDOWN_WAIT_SECONDS = 30.0
 """Seconds that a finished run waits for its trackers. After that they continue in the background."""
-COMMAND = (sys.executable, "-m", "preftune.runs.tracking.trackers")
-QUIET = {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false", "WANDB_SILENT": "true"}
+TRACKER_COMMAND = (sys.executable, "-m", "preftune.runs.tracking.trackers")
+QUIET_ENVIRONMENT = {"MLFLOW_DISABLE_TELEMETRY": "true", "WANDB_ERROR_REPORTING": "false", "WANDB_SILENT": "true"}
 
 
 class Trackers:
@@ -74,16 +74,16 @@ class Trackers:
             self._report_status(name)
 
     def _start(self, name: str) -> None:
-        folder = self._output / FOLDER
+        folder = self._output / TRACKERS_FOLDER
         try:
             folder.mkdir(exist_ok=True)
             with (folder / f"{name}.log").open("ab") as log:
                 self._running[name] = subprocess.Popen(
-                    [*COMMAND, str(self._output), name],
+                    [*TRACKER_COMMAND, str(self._output), name],
                     stdin=subprocess.PIPE,
                     stdout=log,
                     stderr=log,
-                    env={**QUIET, **os.environ},
+                    env={**QUIET_ENVIRONMENT, **os.environ},
                     start_new_session=True,  # Ctrl-C is for the run: the tracker still sends its last rows
                 )
             self._unseen.add(name)
@@ -95,11 +95,11 @@ class Trackers:
         code = self._running[name].poll()
         if code is None and name not in self._unseen:
             return
-        state = read_memory(self._output, name)
+        state = read_tracker_state(self._output, name)
         if code:
             del self._running[name]
             reason = state.error if state and state.error else t("exit code {code}", code)
-            log = self._output / FOLDER / f"{name}.log"
+            log = self._output / TRACKERS_FOLDER / f"{name}.log"
             self._say(
                 t(
                     "{name} stopped ({why}). The run continues without it, and metrics.jsonl has everything. "
@@ -123,7 +123,7 @@ class Trackers:
                 process.stdin.close()
             except OSError:  # it has ended already
                 pass
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + SHUTDOWN_WAIT_SECONDS
         for name, process in list(self._running.items()):
             try:
                 process.wait(max(0.0, deadline - time.monotonic()))
@@ -134,21 +134,21 @@ class Trackers:
                     t(
                         "{name} is not done after {patience:.0f} seconds: it continues in the background.",
                         name,
-                        PATIENCE,
+                        SHUTDOWN_WAIT_SECONDS,
                     )
                 )
 
 
-FOLDER = "trackers"
-EVERY = 1.0
+TRACKERS_FOLDER = "trackers"
+POLL_INTERVAL = 1.0
 """Seconds between polls of the metrics file."""
-LAST_CALL = 900.0
+FLUSH_TIMEOUT = 900.0
 """Seconds that a tracker has to send what is left after the run ended."""
 _NOT_METRICS = {"step", "kind"}
 
 
 @dataclass
-class Memory:
+class TrackerState:
     """A tracker's progress: its run id, the last step sent for each kind of row, its URL, and why sending failed."""
 
     id: str
@@ -160,28 +160,28 @@ class Memory:
     """The step whose responses were sent last."""
 
 
-def memory_file(output: Path, tracker: str) -> Path:
+def tracker_state_file(output: Path, tracker: str) -> Path:
     """Return the path of a tracker's state file."""
-    return output / FOLDER / f"{tracker}.json"
+    return output / TRACKERS_FOLDER / f"{tracker}.json"
 
 
-def read_memory(output: Path, tracker: str) -> Memory | None:
+def read_tracker_state(output: Path, tracker: str) -> TrackerState | None:
     """Read a tracker's saved state, or return None if it has not started or the file is corrupt."""
     try:
-        return Memory(**json.loads(memory_file(output, tracker).read_bytes()))
+        return TrackerState(**json.loads(tracker_state_file(output, tracker).read_bytes()))
     except (OSError, ValueError, TypeError):
         return None
 
 
-def follow(
+def mirror_metrics(
     output: Path, tracker: str, ended: threading.Event, opener: Callable[[TrackedRun], TrackerTarget] | None = None
 ) -> None:
     """Copy the metrics of the run in `output` to the tracker until `ended` is set, then copy the remaining ones."""
-    file = memory_file(output, tracker)
-    state = read_memory(output, tracker) or Memory(uuid.uuid4().hex[:12])
+    file = tracker_state_file(output, tracker)
+    state = read_tracker_state(output, tracker) or TrackerState(uuid.uuid4().hex[:12])
 
     def save() -> None:
-        replace_file(file, json.dumps(asdict(state)).encode())
+        write_atomically(file, json.dumps(asdict(state)).encode())
 
     state.error = ""
     try:
@@ -189,7 +189,7 @@ def follow(
         assert manifest is not None
         config = manifest.config
         name = config.get("run_name") or output.resolve().name
-        open_target = opener or TARGETS[tracker]
+        open_target = opener or TRACKER_CLASSES[tracker]
         run = TrackedRun(state.id, name, config.get("project"), output, {"method": manifest.method, **config})
         target = open_target(run)
         state.place = target.place
@@ -198,18 +198,18 @@ def follow(
         count = 0
         last = False
         while not last:
-            last = ended.wait(EVERY)
+            last = ended.wait(POLL_INTERVAL)
             new_rows = metrics.rows()[count:]
             count += len(new_rows)
             sent = False
             for row in new_rows:
                 if row["step"] > getattr(state, row["kind"]):  # a resumed run repeats some steps
-                    target.log(row["step"], tracked(row))
+                    target.log(row["step"], to_tracker_metrics(row))
                     setattr(state, row["kind"], row["step"])
                     sent = True
             ending = read_manifest(output)
             finished = last and ending is not None and ending.status == "finished"
-            for step, answers in _answers(output, state.train if finished else None):
+            for step, answers in _responses_by_step(output, state.train if finished else None):
                 if step > state.answers:
                     target.show(step, answers)
                     state.answers = step
@@ -226,7 +226,7 @@ def follow(
         raise
 
 
-def _answers(output: Path, newest: int | None) -> list[tuple[int, list[tuple[str, str]]]]:
+def _responses_by_step(output: Path, newest: int | None) -> list[tuple[int, list[tuple[str, str]]]]:
     """Return the model's sample responses by step, where 0 is before training.
 
     `newest` is the last step of a finished run, and None otherwise.
@@ -248,11 +248,11 @@ def _answers(output: Path, newest: int | None) -> list[tuple[int, list[tuple[str
     return sorted(by_step.items())
 
 
-def tracked(row: Mapping[str, Any]) -> dict[str, float]:
+def to_tracker_metrics(row: Mapping[str, Any]) -> dict[str, float]:
     """Return a metrics row's numbers under their tracker names, such as `train/loss` and `eval/rewards/accuracies`."""
-    names = METRICS
+    names = TRL_METRIC_NAMES
     if "logp_chosen" in row or "kl" in row:
-        names = METRICS | METRICS_OF_PREFERENCES
+        names = TRL_METRIC_NAMES | TRL_PREFERENCE_METRIC_NAMES
     numbers = {
         key: float(value) for key, value in row.items() if key not in _NOT_METRICS and isinstance(value, int | float)
     }
@@ -270,16 +270,16 @@ def main() -> None:
 
     def watch() -> None:
         """Wait until the run closes standard input or dies: if it was killed, a worker may keep the pipe open."""
-        while not select([sys.stdin], [], [], EVERY)[0] and os.getppid() == parent_pid:
+        while not select([sys.stdin], [], [], POLL_INTERVAL)[0] and os.getppid() == parent_pid:
             pass
         ended.set()
-        time.sleep(LAST_CALL)
+        time.sleep(FLUSH_TIMEOUT)
         os._exit(1)
 
     threading.Thread(target=watch, daemon=True).start()
     code = 1
     try:
-        follow(output, tracker, ended)
+        mirror_metrics(output, tracker, ended)
         code = 0
     except BaseException:
         traceback.print_exc()

@@ -18,33 +18,40 @@ import numpy as np
 
 from preftune.data.formats.turns import as_turns
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.images import PromptTokens, images_of
+from preftune.data.packing.images import PromptTokens, get_prompt_images
 from preftune.data.records import Example
 from preftune.language import t
 from preftune.runs.durable import failpoint
 from preftune.sampling.draw import Sampler
-from preftune.sampling.samples import Dialogue, Finish, Numbers, Prompts, Sample, numbers_of
-from preftune.sampling.sampling import Sampling
-from preftune.training.environments.environment import Environment, Session
+from preftune.sampling.samples import (
+    FinishReason,
+    MultiTurnTrajectory,
+    PromptIds,
+    ResponseRequest,
+    Sample,
+    resolve_response_indices,
+)
+from preftune.sampling.sampling import SamplingParams
+from preftune.training.environments.environment import Environment, EnvironmentSession
 
-AT_ONCE = 16
+MAX_CONCURRENT_CALLS = 16
 """Number of environment and tool calls that run concurrently."""
 
 
 class Conversation:
     """One response to a prompt, turn by turn."""
 
-    def __init__(self, prompt: int, number: int, session: Session, start: Sequence[int]) -> None:
+    def __init__(self, prompt: int, number: int, session: EnvironmentSession, start: Sequence[int]) -> None:
         self.prompt = prompt
         self.number = number
         self.session = session
         self.start = list(start)
-        self.images = images_of(start)
+        self.images = get_prompt_images(start)
         self.ids: list[int] = []
         self.samples: list[Sample] = []
         self.turns: list[list[int]] = []
         self.rewards: list[float | None] = []
-        self.finish: Finish | None = None
+        self.finish: FinishReason | None = None
         self.opening = ""
 
     @property
@@ -69,10 +76,10 @@ class Conversation:
             return
         self.session.example = extended
         self.start = list(start)
-        self.images = images_of(start)
+        self.images = get_prompt_images(start)
         self.opening = text
 
-    def hear(self, sample: Sample, tokenizer: ChatTokenizer, longest: float) -> None:
+    def add_turn(self, sample: Sample, tokenizer: ChatTokenizer, longest: float) -> None:
         """Add a model turn and the reply to it. The conversation ends if no further turn fits in `longest` tokens."""
         self.turns.append([len(self.ids), len(self.ids) + len(sample.ids)])
         self.ids += sample.ids
@@ -100,14 +107,16 @@ class Conversation:
         total = sum(rewards) if rewards and not self.session.lost else None
         messages, lists = json.loads(json.dumps([self.session.messages, self.session.lists], default=str))
         counts = self.session.calls, self.session.failures
-        dialogue = Dialogue(self.start, self.turns, self.rewards, total, messages, state, *counts, self.opening, lists)
+        dialogue = MultiTurnTrajectory(
+            self.start, self.turns, self.rewards, total, messages, state, *counts, self.opening, lists
+        )
         logp = np.concatenate([sample.logp for sample in self.samples])
         drawn_logp = np.concatenate([sample.drawn_logp for sample in self.samples])
         return Sample(self.prompt, self.number, tuple(self.ids), self.finish, logp, drawn_logp, None, dialogue)
 
 
 @dataclass(frozen=True)
-class Conversations:
+class ConversationSampler:
     """A `Sampler` that wraps `engine` to sample multi-turn conversations. `examples` are the prompts' records.
 
     All conversations take a turn together, and environments reply while other turns are still being sampled.
@@ -129,21 +138,23 @@ class Conversations:
 
     def generate(
         self,
-        prompts: Prompts,
-        n: Numbers,
-        sampling: Sampling,
+        prompts: PromptIds,
+        n: ResponseRequest,
+        sampling: SamplingParams,
         seed: int = 0,
         *,
         should_stop: Callable[[], bool] = lambda: False,
     ) -> Iterator[Sample]:
         """See `Sampler`."""
-        waiting = deque((i, number) for i, numbers in enumerate(numbers_of(prompts, n)) for number in numbers)
+        waiting = deque(
+            (i, number) for i, numbers in enumerate(resolve_response_indices(prompts, n)) for number in numbers
+        )
         active: list[Conversation] = []
 
         def longest() -> float:
             return min(self.max_length, self.window or math.inf) - sampling.max_new_tokens
 
-        with ThreadPoolExecutor(AT_ONCE) as pool:
+        with ThreadPoolExecutor(MAX_CONCURRENT_CALLS) as pool:
             while waiting or active:
                 room = (self.together or len(waiting)) - len(active)
                 new = [waiting.popleft() for _ in range(min(room, len(waiting)))]
@@ -151,7 +162,7 @@ class Conversations:
                 active += [future.result() for future in starting]
                 answered: list[Future[None]] = []
                 for conversation, sample in self._next_turns(active, sampling, seed, should_stop):
-                    answered.append(pool.submit(conversation.hear, sample, self.tokenizer, longest()))
+                    answered.append(pool.submit(conversation.add_turn, sample, self.tokenizer, longest()))
                 for future in answered:
                     future.result()
                 if len(answered) < len(active) or should_stop():
@@ -163,7 +174,7 @@ class Conversations:
 
     def _begin(self, prompt: int, number: int, start: Sequence[int], seed: int, longest: float) -> Conversation:
         session_seed = int(np.random.SeedSequence([seed, self._random_stream(prompt, number)]).generate_state(1)[0])
-        session = Session(self.environment, self.examples[prompt], session_seed)
+        session = EnvironmentSession(self.environment, self.examples[prompt], session_seed)
         conversation = Conversation(prompt, number, session, start)
         conversation.begin(self.tokenizer, longest)
         return conversation
@@ -174,7 +185,7 @@ class Conversations:
         return (int.from_bytes(record, "little") << 32) + number
 
     def _next_turns(
-        self, active: Sequence[Conversation], sampling: Sampling, seed: int, should_stop: Callable[[], bool]
+        self, active: Sequence[Conversation], sampling: SamplingParams, seed: int, should_stop: Callable[[], bool]
     ) -> Iterator[tuple[Conversation, Sample]]:
         """Sample the model's next turn in each conversation. Identical contexts share one prefill."""
         by_context: dict[tuple[int, ...], dict[int, Conversation]] = {}
@@ -188,7 +199,7 @@ class Conversations:
             yield groups[sample.prompt][sample.number], sample
 
 
-def transcript(messages: Sequence[Mapping[str, Any]]) -> str:
+def format_transcript(messages: Sequence[Mapping[str, Any]]) -> str:
     """Format a conversation as readable text."""
     lines = []
     for turn in messages:

@@ -26,21 +26,21 @@ from typing import Any
 
 from transformers.utils import get_json_schema
 
-from preftune.data.packing.calls import Call, calls_in, require_readable_calls
-from preftune.data.packing.template import Template
+from preftune.data.packing.calls import ParsedToolCall, parse_tool_calls, require_parsable_tool_calls
+from preftune.data.packing.template import ChatTemplate
 from preftune.data.records import Example, Message
 from preftune.errors import UserError
-from preftune.judges.functions import row_of
+from preftune.judges.functions import to_environment_row
 from preftune.language import t
-from preftune.runs.own_code import code_hash, load
+from preftune.runs.own_code import hash_custom_code, load_custom_object
 from preftune.training.environments.tools import TOOLS
 
-_NO_TOOLS = ("reset", "get_reward")
+_RESERVED_METHODS = ("reset", "get_reward")
 """Public methods of an environment that the model cannot call."""
 
 
 @dataclass(frozen=True)
-class Limits:
+class ConversationLimits:
     """Limits that end a conversation if neither the model nor the environment does."""
 
     turns: int = 8
@@ -51,7 +51,7 @@ class Limits:
     """Seconds for the whole conversation."""
 
 
-def limited(call: Callable[[], Any], seconds: float) -> Any:
+def call_with_timeout(call: Callable[[], Any], seconds: float) -> Any:
     """Return the result of `call`, which may be `async`, or raise TimeoutError after `seconds`.
 
     A call that hangs keeps its thread until the process exits.
@@ -77,7 +77,7 @@ class Environment:
 
     factory: Callable[[], Any] | None
     functions: Mapping[str, Callable[..., Any]]
-    limits: Limits = field(default_factory=Limits)
+    limits: ConversationLimits = field(default_factory=ConversationLimits)
     code: dict[str, str] = field(default_factory=dict)
     """Hashes of the user's code by name."""
     free: list[Any] = field(default_factory=list)
@@ -92,23 +92,23 @@ class Environment:
     def __post_init__(self) -> None:
         instance = self.instance()
         children_reward = any(environment.rewards for environment in self.several.values())
-        self.rewards = hasattr(instance, "get_reward") or steps(instance) or children_reward
-        self.schemas = tuple(_schema(function) for function in self.tools_of(instance).values())
+        self.rewards = hasattr(instance, "get_reward") or has_step_method(instance) or children_reward
+        self.schemas = tuple(_build_tool_schema(function) for function in self.tools_of(instance).values())
         self.release(instance)
 
     @classmethod
-    def open(cls, word: str | None, tools: Sequence[str], limits: Limits) -> Environment | None:
+    def open(cls, word: str | None, tools: Sequence[str], limits: ConversationLimits) -> Environment | None:
         """Load a config's environment and tools, or return None if it has neither. Raises UserError if unusable."""
         if word is None and not tools:
             return None
-        functions = {name: _tool(name) for name in tools}
+        functions = {name: _load_tool(name) for name in tools}
         by_name = {function.__name__: function for function in functions.values()}
-        code = {name: code_hash(function, name) for name, function in functions.items() if name not in TOOLS}
+        code = {name: hash_custom_code(function, name) for name, function in functions.items() if name not in TOOLS}
         if word is None:
             return cls(None, by_name, limits, code)
-        loaded: Any = load(word, "environment")
+        loaded: Any = load_custom_object(word, "environment")
         factories: Mapping[str, Callable[[], Any]] = loaded if isinstance(loaded, Mapping) else {}
-        code[word] = " ".join(code_hash(factory, word) for factory in factories.values() or [loaded])
+        code[word] = " ".join(hash_custom_code(factory, word) for factory in factories.values() or [loaded])
         several = {str(name): cls(factory, by_name, limits) for name, factory in factories.items()}
         return cls(None if several else loaded, by_name, limits, code, several=several)
 
@@ -131,10 +131,10 @@ class Environment:
         """Return the records with their tools' schemas, for the chat template."""
         return [replace(example, tools=(*example.tools, *self.of(example).schemas)) for example in examples]
 
-    def require_readable_calls(self, template: Template) -> None:
+    def require_readable_calls(self, template: ChatTemplate) -> None:
         """Raise UserError if this chat template writes tool calls in a format that cannot be parsed."""
         if self.schemas and template.shows_calls:
-            require_readable_calls(template, self.schemas)
+            require_parsable_tool_calls(template, self.schemas)
 
     def instance(self) -> Any:
         """Return an instance for one conversation, reusing an idle one if possible."""
@@ -143,9 +143,9 @@ class Environment:
         with suppress(IndexError):  # none is free, or another thread was faster
             return self.free.pop()
         try:
-            return limited(self.factory, self.limits.call)
+            return call_with_timeout(self.factory, self.limits.call)
         except Exception as error:  # a user's class may raise anything
-            raise _failed(self.factory, "cannot be made", error) from error
+            raise _environment_error(self.factory, "cannot be made", error) from error
 
     def release(self, instance: Any) -> None:
         """Keep the instance for another conversation, if it has `reset`."""
@@ -154,32 +154,32 @@ class Environment:
 
     def tools_of(self, instance: Any) -> dict[str, Callable[..., Any]]:
         """Return the tools of a conversation with this instance."""
-        if instance is None or steps(instance):
+        if instance is None or has_step_method(instance):
             return dict(self.functions)
         tools = dict(self.functions)
         for name, _ in inspect.getmembers(type(instance), inspect.isfunction):
-            if name not in _NO_TOOLS and not name.startswith("_"):
+            if name not in _RESERVED_METHODS and not name.startswith("_"):
                 tools[name] = getattr(instance, name)
         return tools
 
 
-def steps(instance: Any) -> bool:
+def has_step_method(instance: Any) -> bool:
     """Return whether the instance has a `step(messages)` method. A tool named `step` does not take `messages`."""
     return hasattr(instance, "step") and "messages" in inspect.signature(instance.step).parameters
 
 
-def _tool(name: str) -> Callable[..., Any]:
+def _load_tool(name: str) -> Callable[..., Any]:
     if name not in TOOLS and ":" not in name:
         raise UserError(
             t("there is no tool {name!r}", name),
             where="tools",
             fix=t("Use {tools}, or your own as file.py:function.", " or ".join(TOOLS)),
         )
-    tool: Callable[..., Any] = TOOLS[name] if name in TOOLS else load(name, "tool")
+    tool: Callable[..., Any] = TOOLS[name] if name in TOOLS else load_custom_object(name, "tool")
     return tool
 
 
-def _schema(function: Callable[..., Any]) -> dict[str, Any]:
+def _build_tool_schema(function: Callable[..., Any]) -> dict[str, Any]:
     try:
         schema: dict[str, Any] = get_json_schema(function)
     except Exception as error:  # transformers raises several error types for missing hints and docs
@@ -190,7 +190,7 @@ def _schema(function: Callable[..., Any]) -> dict[str, Any]:
     return schema
 
 
-def _failed(what: Any, how: str, error: BaseException) -> UserError:
+def _environment_error(what: Any, how: str, error: BaseException) -> UserError:
     name = getattr(what, "__name__", type(what).__name__)
     return UserError(
         t("the environment {name} {how}: {kind}: {error}", name, how, type(error).__name__, error), where="environment"
@@ -206,7 +206,7 @@ class EnvironmentReply:
     over: bool = False
 
 
-class Session:
+class EnvironmentSession:
     """One conversation with tools and an environment."""
 
     def __init__(self, environment: Environment, example: Example, seed: int) -> None:
@@ -233,7 +233,7 @@ class Session:
         """Reset the environment, and return the text to append to the prompt."""
         if not hasattr(self.instance, "reset"):
             return None
-        columns = {"seed": self.seed, **row_of(self.example)}
+        columns = {"seed": self.seed, **to_environment_row(self.example)}
         parameters = inspect.signature(self.instance.reset).parameters
         takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
         arguments = {name: value for name, value in columns.items() if takes_all or name in parameters}
@@ -243,22 +243,22 @@ class Session:
     def answer(self, text: str) -> EnvironmentReply:
         """Return the reply of the tools or the environment to a turn of the model."""
         if self.tools:
-            content, calls = calls_in(text, self.environment.schemas)
+            content, calls = parse_tool_calls(text, self.environment.schemas)
             if calls:
                 return self._call_all(content, calls)
         self.messages.append({"role": "assistant", "content": text})
-        if self.lost or self.instance is None or not steps(self.instance):
+        if self.lost or self.instance is None or not has_step_method(self.instance):
             return EnvironmentReply(over=True)
         prompt = self.example.prompt
         if isinstance(prompt, str):
             history = [{"role": "user", "content": prompt}]
         else:
-            history = [_plain(turn) for turn in prompt]
+            history = [_message_to_dict(turn) for turn in prompt]
         returned = self._call_environment(self.instance.step, [*history, *map(dict, self.messages)])
         if self.lost:
             return EnvironmentReply(over=True)
         reply = self._parse_step_result(returned)
-        self.messages += map(_plain, reply.messages)
+        self.messages += map(_message_to_dict, reply.messages)
         return reply
 
     def end(self) -> tuple[float | None, dict[str, Any]]:
@@ -272,7 +272,7 @@ class Session:
                 attributes[name] = None
             else:
                 attributes[name] = self._call_environment(member.fget, self.instance)
-        state = _copied({name: value for name, value in attributes.items() if name[0] != "_"})
+        state = _copy_plain_data({name: value for name, value in attributes.items() if name[0] != "_"})
         if not (self.lost or self._busy):  # from here on another conversation may modify the instance
             self.environment.release(self.instance)
         return None if reward is None else float(reward), state
@@ -280,7 +280,7 @@ class Session:
     def _call_environment(self, method: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         """Call a method of the environment. A timeout ends the conversation, and an exception ends the run."""
         try:
-            return limited(lambda: method(*arguments, **named), self.environment.limits.call)
+            return call_with_timeout(lambda: method(*arguments, **named), self.environment.limits.call)
         except TimeoutError:
             seconds = self.environment.limits.call
             self.lost = t(
@@ -288,7 +288,7 @@ class Session:
             )
             return None
         except Exception as error:  # a user's class may raise anything
-            raise _failed(self.instance, t("fails in `{method}`", method.__name__), error) from error
+            raise _environment_error(self.instance, t("fails in `{method}`", method.__name__), error) from error
 
     def _parse_step_result(self, returned: Any) -> EnvironmentReply:
         try:
@@ -317,7 +317,7 @@ class Session:
             )
         return reply
 
-    def _call_all(self, content: str, calls: Sequence[Call]) -> EnvironmentReply:
+    def _call_all(self, content: str, calls: Sequence[ParsedToolCall]) -> EnvironmentReply:
         """Call the tools in order, and return their results as messages."""
         # Mistral's chat template requires call ids of nine characters.
         by_id = {f"call{self.calls + n:05}": call for n, call in enumerate(calls)}
@@ -331,17 +331,17 @@ class Session:
         turns = [
             Message("tool", str(results[id]), {"name": call.name, "tool_call_id": id}) for id, call in by_id.items()
         ]
-        self.messages += map(_plain, turns)
+        self.messages += map(_message_to_dict, turns)
         return EnvironmentReply(tuple(turns))
 
-    def _call(self, call: Call) -> str | list[Any]:
+    def _call(self, call: ParsedToolCall) -> str | list[Any]:
         """Call a tool and return its result as a list or as text. A failure or timeout becomes an error text."""
         self.calls += 1
         seconds = max(0.0, min(self.environment.limits.call, self.seconds_left))
         try:
             if call.name not in self.tools:
                 raise LookupError(f"there is no tool {call.name!r}, but {', '.join(self.tools)}")
-            result = limited(lambda: self.tools[call.name](**call.arguments), seconds)
+            result = call_with_timeout(lambda: self.tools[call.name](**call.arguments), seconds)
             return result if isinstance(result, list) else str(result)
         except TimeoutError:
             self._busy = True
@@ -358,11 +358,11 @@ def _as_message_dict(turn: Any) -> dict[str, Any]:
     return dict(turn)
 
 
-def _plain(turn: Message) -> dict[str, Any]:
+def _message_to_dict(turn: Message) -> dict[str, Any]:
     return {"role": turn.role, "content": turn.content, **turn.extra}
 
 
-def _copied(values: Mapping[str, Any]) -> dict[str, Any]:
+def _copy_plain_data(values: Mapping[str, Any]) -> dict[str, Any]:
     """Return copies of the values that survive a JSON round trip unchanged."""
     copies = {}
     for name, value in values.items():

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from preftune.judges.programs import run
-from preftune.training.environments.arithmetic import value_of
+from preftune.training.environments.arithmetic import evaluate_arithmetic
 
 
 def calculator(expression: str) -> str:
@@ -16,7 +16,7 @@ def calculator(expression: str) -> str:
     Args:
         expression: The expression, with numbers, parentheses and + - * / // % **
     """
-    return str(value_of(expression.strip().replace("^", "**").replace("×", "*").replace(",", "")))
+    return str(evaluate_arithmetic(expression.strip().replace("^", "**").replace("×", "*").replace(",", "")))
 
 
 def python(code: str) -> str:

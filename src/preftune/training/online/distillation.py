@@ -13,16 +13,16 @@ import torch
 
 from preftune.config.run import DataConfig
 from preftune.data.formats import strict_pairs
-from preftune.data.formats.identity import digest, prompt_key
-from preftune.data.held_out import read
+from preftune.data.formats.identity import hash_json, prompt_key
+from preftune.data.held_out import read_data_section
 from preftune.data.packing.batch import Batch
-from preftune.data.packing.images import PromptTokens, images_of
+from preftune.data.packing.images import PromptTokens, get_prompt_images
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import Method
-from preftune.methods.distillation import BETTER, DistillationConfig
+from preftune.methods.distillation import SEES_BETTER_ANSWER, DistillationConfig
 from preftune.methods.responses import keep_best
 from preftune.models import load
 from preftune.models.comparison import TopTokens
@@ -30,29 +30,29 @@ from preftune.models.policy import LanguageModel
 from preftune.runs.begun import ResumeState
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
-from preftune.sampling.agreement import response_logps
-from preftune.sampling.samples import Finish, Sample
-from preftune.sampling.service import Service
+from preftune.sampling.agreement import compute_response_logps
+from preftune.sampling.samples import FinishReason, Sample
+from preftune.sampling.service import VllmClient
 from preftune.statistics import paired_difference_ci
-from preftune.training.figures import about_hint
-from preftune.training.online.learner import Teaching
+from preftune.training.figures import describe_hint_gain
+from preftune.training.online.learner import TeacherTargets
 from preftune.training.online.prepare import OnlineRun
-from preftune.training.online.rollout import Rollout, written
+from preftune.training.online.rollout import Rollout, get_generated_tokens
 from preftune.training.online.sampler import RolloutRequest, RolloutSampler
 from preftune.training.online.steps import OnlineSteps
 from preftune.training.online.teacher import (
-    OTHER_VOCABULARY,
-    PRESUMED,
+    HINT_LEAK_PATTERN,
+    VOCABULARY_MISMATCH,
     LocalTeacher,
     ServedTeacher,
-    Sight,
     Teacher,
-    seen,
+    TeacherContext,
+    get_column_text,
 )
-from preftune.training.setup import abbreviate_list, window_of
+from preftune.training.setup import abbreviate_list, get_context_window
 from preftune.training.sharding import is_sharded
 
-ITSELF = ""
+SOLE_TEACHER = ""
 """The name of the teacher if there is only one."""
 
 
@@ -72,26 +72,26 @@ class DistillationRun(OnlineRun):
             raise UserError(what, where="shard", fix=fix)
         hashes = {}
         if config.teacher.system:
-            hashes = {"teacher.system": digest(self.sight.guideline)}
+            hashes = {"teacher.system": hash_json(self.sight.guideline)}
         for teacher in self.teachers.values():
             if isinstance(teacher, LocalTeacher):
                 teacher.open(self.learner, self.compute)
                 if teacher.source:
-                    hashes[f"teacher {teacher.source.name}"] = load.fingerprint(teacher.source)
+                    hashes[f"teacher {teacher.source.name}"] = load.hash_model_files(teacher.source)
         self.hashes = {**self.hashes, **hashes}
 
     def choose_prompts(self) -> list[str]:
         """Locate the teachers and keep the prompts that they can teach. Raises UserError for another vocabulary."""
         config = self.config
         teacher = config.teacher
-        self.sight = Sight.of(teacher)
-        names: dict[str, str | None] = {**teacher.models} or {ITSELF: teacher.model}
+        self.sight = TeacherContext.of(teacher)
+        names: dict[str, str | None] = {**teacher.models} or {SOLE_TEACHER: teacher.model}
         self.teachers = {name: self._find(model) for name, model in names.items()}
         if self.sight.has_system_turn:
             for model_teacher in self.teachers.values():
                 model_teacher.tokenizer.join_system()
-        self.prompts = list(map(self.sight.left_to_student, self.prompts))
-        self.held_out = list(map(self.sight.left_to_student, self.held_out))
+        self.prompts = list(map(self.sight.student_view, self.prompts))
+        self.held_out = list(map(self.sight.student_view, self.held_out))
         if config.reads_responses:
             self.prompts = [replace(example, id=f"{example.id}-{n}") for n, example in enumerate(self.prompts)]
         usable: list[Example] = []
@@ -118,7 +118,7 @@ class DistillationRun(OnlineRun):
     def _require_same_images(self) -> None:
         """Raise UserError if a teacher preprocesses the prompts' images differently than the student."""
         encoded = (self.tokenizer.encode_prompt(example.prompt, example.tools) for example in self.prompts)
-        first = next(filter(None, map(images_of, encoded)), None)
+        first = next(filter(None, map(get_prompt_images, encoded)), None)
         if first is None:
             return
         ours = first.tensors()
@@ -136,7 +136,7 @@ class DistillationRun(OnlineRun):
     def _find(self, model: str | None) -> Teacher:
         """Create a teacher without loading its weights. Raises UserError if it has another vocabulary."""
         if model is not None and "://" in model:
-            service = Service(self.config.teacher.server(model), model, "", "", 0, lambda line: None)
+            service = VllmClient(self.config.teacher.server(model), model, "", "", 0, lambda line: None)
             served = ServedTeacher(self.tokenizer, service, self.world)
             served.require_same_tokens()
             if self.config.method.compare == "top":
@@ -145,16 +145,16 @@ class DistillationRun(OnlineRun):
         source = None
         tokenizer = self.tokenizer
         if model is not None:
-            source = load.locate(model)
-            if not load.same_tokens(source, self.tokenizer):
+            source = load.locate_model(model)
+            if not load.has_same_token_ids(source, self.tokenizer):
                 fix = (
                     "Take a teacher of the same family, or train on its answers: "
                     "preftune sample, then preftune train sft."
                 )
-                raise UserError(OTHER_VOCABULARY, where=source.name, fix=fix)
+                raise UserError(VOCABULARY_MISMATCH, where=source.name, fix=fix)
             tokenizer = load.load_tokenizer(source)
         ends = self.tokenizer.turn_end, tokenizer.turn_end
-        window = window_of(source or self.source, self.config.rollout.engine)
+        window = get_context_window(source or self.source, self.config.rollout.engine)
         return LocalTeacher(source, tokenizer, window, None if ends[0] == ends[1] else ends)
 
     def _unusable(self, example: Example) -> str:
@@ -165,7 +165,7 @@ class DistillationRun(OnlineRun):
         teacher = self.teachers.get(self.teacher_of(example))
         if teacher is None:
             return t("`{column}` names no teacher of `teacher.models`", config.teacher.column)
-        if BETTER in config.teacher.sees:  # known only after the responses are scored
+        if SEES_BETTER_ANSWER in config.teacher.sees:  # known only after the responses are scored
             return ""
         ids = self.sight.read(example, teacher, config.rollout.max_new_tokens)
         return ids if isinstance(ids, str) else ""
@@ -173,8 +173,8 @@ class DistillationRun(OnlineRun):
     def teacher_of(self, example: Example) -> str:
         """Return the name of the record's teacher."""
         if not self.config.teacher.models:
-            return ITSELF
-        return seen(example, self.config.teacher.column) or ""
+            return SOLE_TEACHER
+        return get_column_text(example, self.config.teacher.column) or ""
 
     def steps(self, job: Job) -> DistillationSteps:
         """Create the step source for the training loop."""
@@ -188,7 +188,7 @@ class DistillationRun(OnlineRun):
             self.prompts,
             self.held_out,
             self.environment,
-            GivenResponses if self.config.reads_responses else RolloutSampler,
+            DatasetResponseSampler if self.config.reads_responses else RolloutSampler,
             run=self,
         )
 
@@ -224,12 +224,14 @@ class DistillationSteps(OnlineSteps):
         sees = self.config.teacher.sees
         has_hint = sees or self.config.teacher.system
         gain = {}
-        if has_hint and BETTER not in sees and self.phase.rollout == 1:
+        if has_hint and SEES_BETTER_ANSWER not in sees and self.phase.rollout == 1:
             gain = self.hint_gain()
         rollout = super().make_rollout()
         if has_hint:
-            texts = [self.tokenizer.decode(ids.tolist()) for ids in written(rollout.records)]
-            rollout.metrics.update(gain, presumes=float(np.mean([PRESUMED.search(text) is not None for text in texts])))
+            texts = [self.tokenizer.decode(ids.tolist()) for ids in get_generated_tokens(rollout.records)]
+            rollout.metrics.update(
+                gain, presumes=float(np.mean([HINT_LEAK_PATTERN.search(text) is not None for text in texts]))
+            )
         return replace(rollout, metrics=self._without_scores(rollout.metrics))
 
     def hint_gain(self) -> dict[str, float]:
@@ -240,8 +242,8 @@ class DistillationSteps(OnlineSteps):
         """
         examples: list[Example] = []
         records: list[TokenizedRecord] = []
-        for number, example in enumerate(judged(self.config.data)):
-            example = replace(self.run.sight.left_to_student(example), id=f"tried-{number}")
+        for number, example in enumerate(iter_preference_pairs(self.config.data)):
+            example = replace(self.run.sight.student_view(example), id=f"tried-{number}")
             record = self.tokenizer.encode(example, self.config.max_length)
             note = self.run.sight.note(example) or ""
             if isinstance(record, str) or any(response.text.strip() in note for response in example.responses):
@@ -251,10 +253,10 @@ class DistillationSteps(OnlineSteps):
             if hinted is not None and hinted.teacher_prompt is not None:
                 examples.append(example)
                 records.append(hinted)
-            if len(records) == MOST:
+            if len(records) == MAX_HINT_PAIRS:
                 break
         metrics = dict[str, float]()
-        if len(records) >= FEWEST:
+        if len(records) >= MIN_HINT_PAIRS:
             with_hint = self._teacher_margins(records)
             without_hint = self._teacher_margins(_without_teacher_prompts(records))
             gain = paired_difference_ci(with_hint, without_hint, list(map(prompt_key, examples)))
@@ -264,7 +266,7 @@ class DistillationSteps(OnlineSteps):
                 "hint_gain_high": gain.high,
                 "hint_gain_pairs": float(gain.n),
             }
-        helps, line = about_hint(metrics)
+        helps, line = describe_hint_gain(metrics)
         style = "bold yellow" if metrics and not helps else ""
         self.job.console.print(line, style=style, soft_wrap=True, markup=False, highlight=False)
         return metrics
@@ -272,7 +274,7 @@ class DistillationSteps(OnlineSteps):
     def _teacher_margins(self, pairs: Sequence[TokenizedRecord]) -> list[float]:
         """Return the teacher's log-probability of each pair's first response minus that of its second."""
         scored = self._query_teachers(pairs, 0, temperature=1.0)
-        return [first.sum() - second.sum() for first, second in map(_told, scored)]
+        return [first.sum() - second.sum() for first, second in map(_teacher_logprobs, scored)]
 
     def evaluate(self, done: int) -> dict[str, float | None]:
         """Evaluate as every online method does. Without a judge, no scores are reported."""
@@ -284,14 +286,14 @@ class DistillationSteps(OnlineSteps):
 
     def more_metrics(self, records: Sequence[TokenizedRecord]) -> dict[str, float]:
         """Return the student's minus the teacher's log-probability of the held-out responses, in nats per token."""
-        if BETTER in self.config.teacher.sees:
+        if SEES_BETTER_ANSWER in self.config.teacher.sees:
             return {}
         records = [record for record in map(self._with_teacher_prompt, records) if record is not None]
         if not records:
             return {}
         gaps = []
         for record in self._query_teachers(records, 0, temperature=1.0):
-            for student, teacher in zip(record.token_values["policy"], _told(record), strict=True):
+            for student, teacher in zip(record.token_values["policy"], _teacher_logprobs(record), strict=True):
                 gaps.append(student - teacher)
         return {"teacher_gap": float(np.concatenate(gaps).mean())}
 
@@ -301,7 +303,7 @@ class DistillationSteps(OnlineSteps):
         """Return the record with its teacher's prompt, or None if the teacher has no hint for it."""
         example = self.examples[record.id]
         better = None
-        if BETTER in self.config.teacher.sees:
+        if SEES_BETTER_ANSWER in self.config.teacher.sees:
             if not np.nanmax(record.scores, initial=-math.inf) > np.nanmin(record.scores, initial=math.inf):
                 return None
             better = self.tokenizer.decode(record.responses[int(np.nanargmax(record.scores))].tolist()).strip()
@@ -361,23 +363,25 @@ class DistillationSteps(OnlineSteps):
     def _teacher_mask(self, record: TokenizedRecord, has_hint: bool) -> tuple[np.ndarray, ...]:
         """Return 1 for the tokens that the teacher supervises: none without a hint, nor those of the hint itself."""
         hint_index = None
-        if has_hint and BETTER in self.config.teacher.sees:
+        if has_hint and SEES_BETTER_ANSWER in self.config.teacher.sees:
             hint_index = int(np.nanargmax(record.scores))
         return tuple(
             np.full(record.loss_tokens(n), float(has_hint and n != hint_index)) for n in range(len(record.responses))
         )
 
-    def _predict_targets(self, batch: Batch) -> Teaching:
+    def _predict_targets(self, batch: Batch) -> TeacherTargets:
         """Return the teacher's targets for a micro-batch: the stored top-k, or predictions over the full vocabulary."""
         mix = self.config.method.mix
         if self.config.method.compare == "top":
-            return Teaching(TopTokens(batch.token_values["teacher_ids"].long(), batch.token_values["teacher_top"]), mix)
-        teacher = self.run.teachers[ITSELF]
+            return TeacherTargets(
+                TopTokens(batch.token_values["teacher_ids"].long(), batch.token_values["teacher_top"]), mix
+            )
+        teacher = self.run.teachers[SOLE_TEACHER]
         assert isinstance(teacher, LocalTeacher)
-        return Teaching(teacher.predictions(batch), mix)
+        return TeacherTargets(teacher.predictions(batch), mix)
 
 
-def _told(record: TokenizedRecord) -> tuple[np.ndarray, ...]:
+def _teacher_logprobs(record: TokenizedRecord) -> tuple[np.ndarray, ...]:
     return record.token_values["teacher_logprobs"]
 
 
@@ -391,12 +395,14 @@ def _mask_large_hint_effects(
     """Also mask the tokens whose teacher log-probability the hint changes by more than `limit`."""
     return tuple(
         mask * (np.abs(with_hint - without_hint) <= limit)
-        for mask, with_hint, without_hint in zip(masks, _told(hinted), _told(unhinted), strict=True)
+        for mask, with_hint, without_hint in zip(
+            masks, _teacher_logprobs(hinted), _teacher_logprobs(unhinted), strict=True
+        )
     )
 
 
 @dataclass
-class GivenResponses(RolloutSampler):
+class DatasetResponseSampler(RolloutSampler):
     """A sampler for off-policy distillation: it returns each record's best response instead of sampling one."""
 
     def _sample(
@@ -416,27 +422,27 @@ class GivenResponses(RolloutSampler):
             prompts.append(PromptTokens(best.prompt.tolist(), best.images))
             responses.append(best.responses[0].tolist())
             finished.append(best.finished[0])
-        logps = response_logps(policy, prompts, responses)
+        logps = compute_response_logps(policy, prompts, responses)
         samples = []
         for n, response in enumerate(responses):
-            finish: Finish = "stop" if finished[n] else "length"
+            finish: FinishReason = "stop" if finished[n] else "length"
             samples.append([Sample(n, 0, tuple(response), finish, logps[n], logps[n])])
         return samples
 
 
-FEWEST = 8
+MIN_HINT_PAIRS = 8
 """Fewest preference pairs with which the hint's gain is measured."""
-MOST = 32
+MAX_HINT_PAIRS = 32
 """Most preference pairs with which the hint's gain is measured."""
-ROWS = 1000
+MAX_HINT_ROWS = 1000
 """Rows of the data that are searched for such pairs."""
 
 
-def judged(data: DataConfig) -> Iterator[Example]:
+def iter_preference_pairs(data: DataConfig) -> Iterator[Example]:
     """Yield the data's preference pairs as records with two responses, the chosen one first."""
-    limit = ROWS if data.limit is None else min(data.limit, ROWS)
+    limit = MAX_HINT_ROWS if data.limit is None else min(data.limit, MAX_HINT_ROWS)
     try:
-        examples = read(data.model_copy(update={"limit": limit, "weights": None})).examples
+        examples = read_data_section(data.model_copy(update={"limit": limit, "weights": None})).examples
     except UserError:  # the data has only prompts
         return
     for example in examples:

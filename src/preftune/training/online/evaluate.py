@@ -13,34 +13,34 @@ from preftune.config.online import OnlineConfig
 from preftune.data.packing.batch import Batch
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
-from preftune.judges.judge import ask
-from preftune.sampling.samples import as_tree
+from preftune.judges.judge import call_judge
+from preftune.sampling.samples import samples_to_record
 from preftune.statistics import clustered_mean_ci
 from preftune.training.online import monitor
-from preftune.training.online.judge import Scorer
+from preftune.training.online.judge import RolloutScorer
 from preftune.training.online.learner import OnlineLearner
-from preftune.training.online.rollout import padded, token_mask
+from preftune.training.online.rollout import build_token_mask, pad_token_values
 from preftune.training.online.sampler import RolloutSampler
 
 
-def metrics_of(config: OnlineConfig) -> list[str]:
+def list_evaluation_metrics(config: OnlineConfig) -> list[str]:
     """Return the names of the metrics that an evaluation produces."""
     names = ["score", "score_low", "score_high", "unscorable"]
     if config.gold:
         names += ["gold", "gold_low", "gold_high", "unscorable_gold"]
     dummy = torch.ones(1, 1)
-    names += monitor.lengths_of([1], [True])
-    names += monitor.distances(dummy, dummy if config.measures_reference else None, dummy)
+    names += monitor.compute_length_metrics([1], [True])
+    names += monitor.compute_kl_metrics(dummy, dummy if config.measures_reference else None, dummy)
     names += ["repetition", "records"]
     if hasattr(config, "teacher"):
         names.append("teacher_gap")
     return names
 
 
-def evaluate(
+def evaluate_policy(
     learner: OnlineLearner,
     sampler: RolloutSampler,
-    scorer: Scorer,
+    scorer: RolloutScorer,
     held_out: Sequence[Example],
     step: int,
     should_stop: Callable[[], bool],
@@ -60,19 +60,19 @@ def evaluate(
     metrics: dict[str, float] = {}
     for name, suffix, judge in (("score", "", scorer.judges.judge), ("gold", "_gold", scorer.judges.gold)):
         if judge is not None:
-            scores = learner.world.spread(examples, partial(ask, judge.judge))
+            scores = learner.world.spread(examples, partial(call_judge, judge.judge))
             known = [group[~np.isnan(group)] for group in scores]
             mean = clustered_mean_ci([float(np.mean(group)) for group in known if len(group)])
             if mean.n:
                 metrics |= {name: mean.value, f"{name}_low": mean.low, f"{name}_high": mean.high}
             metrics[f"unscorable{suffix}"] = 1 - sum(map(len, known)) / sum(map(len, scores))
     flat = [sample for responses in samples for sample in responses]
-    metrics |= monitor.lengths_of(
+    metrics |= monitor.compute_length_metrics(
         [len(sample.written) for sample in flat], [sample.finish == "stop" for sample in flat]
     )
-    metrics["repetition"] = monitor.repetition([sample.written for sample in flat])
+    metrics["repetition"] = monitor.compute_repetition_rate([sample.written for sample in flat])
     records = [
-        as_tree(ids, responses, name=example.id)
+        samples_to_record(ids, responses, name=example.id)
         for example, ids, responses in zip(held_out, encoded, samples, strict=True)
     ]
     policy = learner.actor.eval()
@@ -89,6 +89,8 @@ def evaluate(
     records = learner.measured(records, [range(len(records))], measure, temperature=1.0)
     reference_logprobs = None
     if reference is not None:
-        reference_logprobs = padded(records, "reference")
-    metrics |= monitor.distances(padded(records, "policy"), reference_logprobs, token_mask(records))
+        reference_logprobs = pad_token_values(records, "reference")
+    metrics |= monitor.compute_kl_metrics(
+        pad_token_values(records, "policy"), reference_logprobs, build_token_mask(records)
+    )
     return metrics | more(records)

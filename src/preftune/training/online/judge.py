@@ -15,52 +15,59 @@ from torch import Tensor
 
 from preftune.config.online import DenseConfig, OnlineConfig
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.steps import segment_ends
+from preftune.data.packing.steps import find_segment_ends
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Response
-from preftune.judges.classifier import Classifier
-from preftune.judges.functions import DIALOGUE, TOKEN_IDS, ListFunction, TrainerState
-from preftune.judges.judge import Opened, functions, header, inputs, score, unscorable
+from preftune.judges.classifier import DecoderRewardJudge
+from preftune.judges.functions import DIALOGUE, TOKEN_IDS, TrainerState, TrlRewardFunction
+from preftune.judges.judge import (
+    LoadedJudge,
+    build_score_journal_header,
+    get_judge_input_hashes,
+    list_reward_functions,
+    score_records,
+    unscorable_mask,
+)
 from preftune.losses.advantages import VARIANCE_FLOOR
 from preftune.losses.token_rewards import missing_end, overlong_penalty, segment_end
 from preftune.methods.advantages import RolloutTensors
 from preftune.runs.distributed import Processes
 from preftune.runs.durable import failpoint
 from preftune.sampling.journal import Journal
-from preftune.sampling.samples import Sample, as_tree
+from preftune.sampling.samples import Sample, samples_to_record
 from preftune.training.learner import Interrupted
 from preftune.training.online import monitor
-from preftune.training.online.rollout import Judged, longest_turns, padded, token_mask
+from preftune.training.online.rollout import ScoredGroup, build_token_mask, get_longest_turn_lengths, pad_token_values
 
 
 @dataclass
-class Judges:
+class JudgeSet:
     """The main judge, the judges of segments by name, and the gold judge, which is only monitored."""
 
-    judge: Opened
-    dense: dict[str, Opened]
-    gold: Opened | None
+    judge: LoadedJudge
+    dense: dict[str, LoadedJudge]
+    gold: LoadedJudge | None
 
     @property
-    def everyone(self) -> list[Opened]:
+    def everyone(self) -> list[LoadedJudge]:
         """All judges."""
         return [*self._named.values()]
 
     @property
-    def functions(self) -> list[ListFunction]:
+    def functions(self) -> list[TrlRewardFunction]:
         """All TRL-style reward functions."""
-        return [function for opened in self.everyone for function in functions(opened.judge)]
+        return [function for opened in self.everyone for function in list_reward_functions(opened.judge)]
 
     @property
     def inputs(self) -> dict[str, str]:
         """Hashes of the judges' inputs, which must not change on resume."""
         hashes: dict[str, str] = {}
         for name, opened in self._named.items():
-            hashes.update(inputs(opened.facts, name))
+            hashes.update(get_judge_input_hashes(opened.facts, name))
         return hashes
 
     @property
-    def _named(self) -> dict[str, Opened]:
+    def _named(self) -> dict[str, LoadedJudge]:
         named = {"judge": self.judge}
         named |= {f"dense.{name}": opened for name, opened in self.dense.items()}
         if self.gold:
@@ -68,17 +75,17 @@ class Judges:
         return named
 
 
-Greedy = tuple[Tensor, Tensor, Tensor]
+GreedyBaseline = tuple[Tensor, Tensor, Tensor]
 """[G, 1] score, whether it finished, and length of the greedy response to each prompt."""
 
 
 @dataclass
-class Scorer:
+class RolloutScorer:
     """Scores samples. The judges' answers are journaled to disk, so that none is requested twice."""
 
     config: OnlineConfig
     tokenizer: ChatTokenizer
-    judges: Judges
+    judges: JudgeSet
     should_stop: Callable[[], bool]
     world: Processes
 
@@ -100,7 +107,7 @@ class Scorer:
         """Return a prompt with its decoded samples, as the judge reads them."""
         responses = []
         for sample in samples:
-            text = self.tokenizer.sampled_text(example.prompt, sample.ids, sample.text_end)
+            text = self.tokenizer.decode_sample(example.prompt, sample.ids, sample.text_end)
             meta: dict[str, Any] = {TOKEN_IDS: sample.ids}
             if sample.dialogue is not None:  # single-turn judges read the last answer
                 text = sample.dialogue.messages[sample.dialogue.last]["content"]
@@ -108,15 +115,17 @@ class Scorer:
             responses.append(Response(text, finished=sample.finish == "stop", meta=meta))
         return replace(example, responses=tuple(responses))
 
-    def ask(self, path: Path, records: Sequence[Example], judge: Opened) -> list[Example]:
+    def ask(self, path: Path, records: Sequence[Example], judge: LoadedJudge) -> list[Example]:
         """Return the records with the judge's scores, reusing those in the journal at `path`. Raises Interrupted.
 
         Each process scores its part, and all receive the whole result.
         """
 
         def ask_for(part: Sequence[Example]) -> list[Example]:
-            with Journal(self.world.own_file(path), header(part, judge), replace=True) as journal:
-                scored = score(part, judge.judge, journal, should_stop=self.should_stop)
+            with Journal(
+                self.world.per_rank_path(path), build_score_journal_header(part, judge), replace=True
+            ) as journal:
+                scored = score_records(part, judge.judge, journal, should_stop=self.should_stop)
             if scored is None:
                 raise Interrupted
             return scored
@@ -125,7 +134,9 @@ class Scorer:
         failpoint("rollout.scored")
         return scored
 
-    def judged(self, folder: Path, prompts: Sequence[Example], samples: Sequence[Sequence[Sample]]) -> list[Judged]:
+    def judged(
+        self, folder: Path, prompts: Sequence[Example], samples: Sequence[Sequence[Sample]]
+    ) -> list[ScoredGroup]:
         """Score each prompt's samples, including the dense rewards of their segments."""
         records = [self.record(example, group) for example, group in zip(prompts, samples, strict=True)]
         dense = [self._initial_dense_rewards(group) for group in samples]
@@ -145,15 +156,15 @@ class Scorer:
                 "segment_rewards": tuple(rewards),
             }
             prompt = self.tokenizer.encode_prompt(example.prompt, example.tools)
-            record = as_tree(prompt, group, name=example.id, where=example.where)
-            record = replace(record, scores=scores_of(example), ratings=parts, token_values=token_values)
-            judged.append(Judged(example, record))
+            record = samples_to_record(prompt, group, name=example.id, where=example.where)
+            record = replace(record, scores=get_score_array(example), ratings=parts, token_values=token_values)
+            judged.append(ScoredGroup(example, record))
         return judged
 
     def _initial_dense_rewards(self, group: Sequence[Sample]) -> list[np.ndarray]:
         """Return each sample's per-token rewards: the environment's turn rewards if enabled, otherwise all NaN."""
         if self.config.turn_rewards:
-            return [turn_rewards(sample) for sample in group]
+            return [compute_turn_rewards(sample) for sample in group]
         return [np.full(len(sample.written), np.nan) for sample in group]
 
     def gold_metrics(self, folder: Path, number: int, examples: Sequence[Example]) -> dict[str, float]:
@@ -161,16 +172,16 @@ class Scorer:
         if self.judges.gold is None or (number - 1) % self.config.gold_every:
             return {}
         gold_scored = self.ask(folder / "scores-gold.jsonl", examples, self.judges.gold)
-        gold = np.stack([scores_of(example) for example in gold_scored])
-        scores = np.stack([scores_of(example) for example in examples])
-        return monitor.scores_of(gold, "gold") | monitor.agreement(scores, gold)
+        gold = np.stack([get_score_array(example) for example in gold_scored])
+        scores = np.stack([get_score_array(example) for example in examples])
+        return monitor.compute_score_metrics(gold, "gold") | monitor.compute_gold_correlation(scores, gold)
 
     def tensors(
         self,
         records: Sequence[TokenizedRecord],
-        greedy: Greedy | None,
+        greedy: GreedyBaseline | None,
         coefficients: Mapping[str, float],
-        moments: Moments,
+        moments: RunningMoments,
     ) -> tuple[RolloutTensors, dict[str, float]]:
         """Assemble the inputs of the advantage estimator, with the final scores.
 
@@ -183,25 +194,25 @@ class Scorer:
         running = self.config.method.normalise == "running"
         metrics = {}
         if running:
-            moments = with_scores(moments, combined)
+            moments = update_moments(moments, combined)
             metrics = dict(zip(("scores_seen", "scores_mean", "scores_squares"), moments, strict=True))
 
         def scale(scores: Tensor) -> Tensor:
-            return normalised(scores, moments) if running else scores
+            return normalize_scores(scores, moments) if running else scores
 
         def optional(name: str) -> Tensor | None:
             if name in records[0].token_values:
-                return padded(records, name)
+                return pad_token_values(records, name)
             return None
 
         finished = torch.tensor([record.finished for record in records])
-        lengths = torch.tensor([longest_turns(record) for record in records])
+        lengths = torch.tensor([get_longest_turn_lengths(record) for record in records])
         scores, weights = self.final(scale(combined), finished, lengths)
-        rewards = padded(records, "segment_rewards")
-        mask = token_mask(records)
+        rewards = pad_token_values(records, "segment_rewards")
+        mask = build_token_mask(records)
         old_logprobs = optional("old_logprobs")
         if old_logprobs is None:
-            old_logprobs = padded(records, "sampler_logprobs")
+            old_logprobs = pad_token_values(records, "sampler_logprobs")
         greedy_scores = None
         if greedy is not None:
             greedy_scores = self.final(scale(greedy[0]), *greedy[1:])[0].squeeze(1)
@@ -223,7 +234,7 @@ class Scorer:
     def _add_segment_rewards(
         self,
         path: Path,
-        judge: Opened,
+        judge: LoadedJudge,
         config: DenseConfig,
         records: Sequence[Example],
         samples: Sequence[Sequence[Sample]],
@@ -232,26 +243,30 @@ class Scorer:
         """Add one judge's segment rewards to `rewards`, which has one array per response."""
         decoded = []
         for group in samples:
-            decoded.append([token_offsets(sample.ids, self.tokenizer.decode, sample.text_end) for sample in group])
-        if isinstance(judge.judge, Classifier) and judge.judge.per:  # a process reward model scores all steps at once
+            decoded.append(
+                [decode_with_offsets(sample.ids, self.tokenizer.decode, sample.text_end) for sample in group]
+            )
+        if (
+            isinstance(judge.judge, DecoderRewardJudge) and judge.judge.per
+        ):  # a process reward model scores all steps at once
             per = judge.judge.per
             for g, record in enumerate(self.ask(path, records, judge)):
                 texts, offsets = zip(*decoded[g], strict=True)
-                ends = [segment_ends(text, per) for text in texts]  # an empty response has none, but one score
+                ends = [find_segment_ends(text, per) for text in texts]  # an empty response has none, but one score
                 step_scores = [
                     response.meta["step_scores"][: len(positions)]
                     for response, positions in zip(record.responses, ends, strict=True)
                 ]
-                self._add(rewards[g], segment_rewards(np.concatenate(step_scores), ends, offsets, config))
+                self._add(rewards[g], compute_segment_rewards(np.concatenate(step_scores), ends, offsets, config))
             return
         segmented = []
         for record, group_decoded in zip(records, decoded, strict=True):
-            segmented.append(segment_record(record, [text for text, _ in group_decoded], config))
+            segmented.append(split_into_segments(record, [text for text, _ in group_decoded], config))
         with_text = [g for g, (record, _) in enumerate(segmented) if record.responses]
         scored = self.ask(path, [segmented[g][0] for g in with_text], judge)
-        for g, scores in zip(with_text, map(scores_of, scored), strict=True):
+        for g, scores in zip(with_text, map(get_score_array, scored), strict=True):
             group_offsets = [offsets for _, offsets in decoded[g]]
-            self._add(rewards[g], segment_rewards(scores, segmented[g][1], group_offsets, config))
+            self._add(rewards[g], compute_segment_rewards(scores, segmented[g][1], group_offsets, config))
 
     @staticmethod
     def _add(rewards: list[np.ndarray], more: Sequence[np.ndarray]) -> None:
@@ -271,13 +286,13 @@ class Scorer:
         if constraint is not None:
             weights[constraint.part] = -cost_weight
         if self.config.normalise_parts:
-            scaled = {name: _standardised(values) for name, values in parts.items()}
+            scaled = {name: _standardize(values) for name, values in parts.items()}
         else:
             scaled = dict(parts)
         terms = [weights[name] * np.nan_to_num(values) for name, values in scaled.items()]
         total = np.sum(terms, axis=0) / (1 + cost_weight)
         required = () if constraint is None else (constraint.part,)
-        unknown = unscorable(parts, self.config.judge.weights, required)
+        unknown = unscorable_mask(parts, self.config.judge.weights, required)
         return torch.from_numpy(np.where(unknown, np.nan, total))
 
     def final(self, scores: Tensor, finished: Tensor, lengths: Tensor) -> tuple[Tensor, Tensor]:
@@ -296,12 +311,12 @@ class Scorer:
         return scores, weights.masked_fill(scores.isnan(), 0.0)
 
 
-def scores_of(record: Example) -> np.ndarray:
+def get_score_array(record: Example) -> np.ndarray:
     """Return the [N] scores of a record's responses, NaN for those without one."""
     return np.array([np.nan if r.score is None else r.score for r in record.responses], dtype=np.float64)
 
 
-def _standardised(values: np.ndarray) -> np.ndarray:
+def _standardize(values: np.ndarray) -> np.ndarray:
     """Scale the values to mean 0 and standard deviation 1, ignoring NaN."""
     known = values[~np.isnan(values)]
     if len(known) <= 1:
@@ -312,11 +327,11 @@ def _standardised(values: np.ndarray) -> np.ndarray:
 
 # --- `normalise: running` ---
 
-Moments = tuple[float, float, float]
+RunningMoments = tuple[float, float, float]
 """Count, mean and sum of squared deviations of all scores so far."""
 
 
-def with_scores(moments: Moments, scores: Tensor) -> Moments:
+def update_moments(moments: RunningMoments, scores: Tensor) -> RunningMoments:
     """Update the running moments with more scores (Chan et al., 1979)."""
     count, mean, squares = moments
     new = scores[~scores.isnan()].double()
@@ -331,13 +346,13 @@ def with_scores(moments: Moments, scores: Tensor) -> Moments:
     )
 
 
-def normalised(scores: Tensor, moments: Moments) -> Tensor:
+def normalize_scores(scores: Tensor, moments: RunningMoments) -> Tensor:
     """Standardize the scores by the running mean and standard deviation."""
     count, mean, squares = moments
     return (scores - mean) / (squares / max(count - 1, 1) + VARIANCE_FLOOR) ** 0.5
 
 
-def turn_rewards(sample: Sample) -> np.ndarray:
+def compute_turn_rewards(sample: Sample) -> np.ndarray:
     """Return [T] rewards, with each turn's reward on its last token and NaN elsewhere.
 
     The response's score, which goes on the last token, is the sum of all rewards. So the rewards of earlier
@@ -351,7 +366,7 @@ def turn_rewards(sample: Sample) -> np.ndarray:
     return rewards
 
 
-def token_offsets(
+def decode_with_offsets(
     ids: Sequence[int], decode: Callable[[Sequence[int]], str], text_end: int | None = None
 ) -> tuple[str, list[tuple[int, int]]]:
     """Return the decoded text up to `text_end`, and each token's character span, which is empty if it has no text."""
@@ -364,9 +379,9 @@ def token_offsets(
     return decode(ids)[:text_end], offsets
 
 
-def segment_record(record: Example, texts: Sequence[str], config: DenseConfig) -> tuple[Example, list[list[int]]]:
+def split_into_segments(record: Example, texts: Sequence[str], config: DenseConfig) -> tuple[Example, list[list[int]]]:
     """Return the record with one response per segment, as the judge sees it, and each response's segment ends."""
-    ends = [segment_ends(text, config.per) for text in texts]
+    ends = [find_segment_ends(text, config.per) for text in texts]
     responses = []
     for response, text, positions in zip(record.responses, texts, ends, strict=True):
         starts = [0, *positions][: len(positions)] if config.of == "segment" else [0] * len(positions)
@@ -375,7 +390,7 @@ def segment_record(record: Example, texts: Sequence[str], config: DenseConfig) -
     return replace(record, responses=tuple(responses)), ends
 
 
-def segment_rewards(
+def compute_segment_rewards(
     scores: np.ndarray, ends: Sequence[Sequence[int]], offsets: Sequence[Sequence[tuple[int, int]]], config: DenseConfig
 ) -> list[np.ndarray]:
     """Turn the concatenated `scores` of all segments into one array of per-token rewards for each response.

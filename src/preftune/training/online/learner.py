@@ -10,23 +10,23 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from preftune.data.packing.batch import Batch, collate, process_microbatches
-from preftune.data.packing.order import Cursor, steps, steps_per_epoch
+from preftune.data.packing.batch import Batch, collate, plan_rank_microbatches
+from preftune.data.packing.order import DataCursor, iterate_step_indices, steps_per_epoch
 from preftune.data.packing.reduction import by_token
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.losses.metrics import Metrics
 from preftune.methods import Outputs
-from preftune.models.comparison import Predictions, TopTokens, compare
+from preftune.models.comparison import Predictions, TopTokens, compare_with_teacher
 from preftune.models.policy import LanguageModel, RewardModel, token_logprobs_and_entropy
 from preftune.models.scoring import Scoring
-from preftune.training.learner import Interrupted, Learner, on_device
-from preftune.training.online.rollout import split
+from preftune.training.learner import Interrupted, Learner, move_outputs
+from preftune.training.online.rollout import split_by_lengths
 
-Trained = Literal["all", "critic"]
+TrainedPart = Literal["all", "critic"]
 
 
 @dataclass(frozen=True)
-class Teaching:
+class TeacherTargets:
     """A teacher's predictions for a batch, and the mixture weight of the divergence to the policy."""
 
     predictions: Predictions | TopTokens
@@ -56,15 +56,15 @@ class ActorCritic(LanguageModel):
             self.hf, head=self.value_head, scoring=Scoring(), compute=self.backbone.compute, packed=self.backbone.packed
         )
 
-    def outputs(self, batch: Batch, trained: Trained = "all", teacher: Teaching | None = None) -> Outputs:
+    def outputs(self, batch: Batch, trained: TrainedPart = "all", teacher: TeacherTargets | None = None) -> Outputs:
         """Compute [M] log-probabilities, entropies and values. The policy gets no gradient if only the critic trains.
 
         With a `teacher`, also compute the policy's divergence from it.
         """
         batch = batch.predicting
         if teacher is not None:
-            student = Predictions.of_states(self, self.backbone(batch), batch)
-            compared = compare(student, batch.targets, teacher.predictions, teacher.mix)
+            student = Predictions.from_hidden_states(self, self.backbone(batch), batch)
+            compared = compare_with_teacher(student, batch.targets, teacher.predictions, teacher.mix)
             return Outputs(
                 token_logprobs=compared.logprobs,
                 entropy=compared.entropy,
@@ -97,7 +97,7 @@ def _zero_head(width: int) -> nn.Linear:
 
 
 @dataclass
-class Pretraining:
+class PretrainingMix:
     """Records for a supervised loss in every step (PPO-ptx, 2203.02155)."""
 
     records: Sequence[TokenizedRecord]
@@ -109,8 +109,8 @@ class Pretraining:
         """Return the records of `step` (from 0). They depend only on the step, so a resumed run gets the same."""
         count = len(self.records)
         epoch, step_in_epoch = divmod(step, steps_per_epoch(count, self.per_step))
-        start = Cursor(epoch, step_in_epoch * self.per_step)
-        chosen, _ = next(steps(count, self.per_step, epoch + 1, self.seed, start))
+        start = DataCursor(epoch, step_in_epoch * self.per_step)
+        chosen, _ = next(iterate_step_indices(count, self.per_step, epoch + 1, self.seed, start))
         return [self.records[i] for i in chosen]
 
 
@@ -121,11 +121,11 @@ class OnlineLearner(Learner):
     temperature: float = 1.0
     critic_warmup: int = 0
     critic_lr_scale: float = 1.0
-    pretraining: Pretraining | None = None
-    teaching: Callable[[Batch], Teaching] | None = None
+    pretraining: PretrainingMix | None = None
+    teaching: Callable[[Batch], TeacherTargets] | None = None
     """For distillation: returns the teacher's targets for a batch."""
     coefficients: dict[str, float] = field(default_factory=dict)
-    trained: Trained = field(default="all", init=False)
+    trained: TrainedPart = field(default="all", init=False)
 
     @property
     def actor(self) -> ActorCritic:
@@ -139,7 +139,7 @@ class OnlineLearner(Learner):
             return self.critic_lr_scale
         return 1.0
 
-    def clipped_apart(self) -> list[dict[str, Tensor]]:
+    def clipping_groups(self) -> list[dict[str, Tensor]]:
         """Return the policy's and the critic's parameters, whose gradient norms are clipped separately."""
         critic = {name: p for name, p in self.parameters.items() if name.startswith("critic.")}
         policy = {name: p for name, p in self.parameters.items() if name not in critic}
@@ -150,7 +150,7 @@ class OnlineLearner(Learner):
         inputs = replace(batch.to(self.world.device), temperature=self.temperature)
         teacher = self.teaching(inputs) if self.teaching else None
         outputs = self.actor.outputs(inputs, self.trained, teacher)
-        return replace(on_device(outputs, batch.input_ids.device), coefficients=self.coefficients)
+        return replace(move_outputs(outputs, batch.input_ids.device), coefficients=self.coefficients)
 
     def losses(
         self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]
@@ -186,7 +186,7 @@ class OnlineLearner(Learner):
         local_values: dict[int, dict[str, Any]] = {}
         for group in groups:
             group_records = [records[i] for i in group]
-            for part, idle in process_microbatches(group_records, self.tokens_per_microbatch, *self.world.batches):
+            for part, idle in plan_rank_microbatches(group_records, self.tokens_per_microbatch, *self.world.batches):
                 if should_stop():
                     raise Interrupted
                 chosen = [group[i] for i in part]
@@ -197,7 +197,7 @@ class OnlineLearner(Learner):
                     continue
                 lengths = [records[i].loss_tokens(n) for i in chosen for n in range(len(records[i].responses))]
                 for name, values in measured.items():
-                    per_response = iter(split(values.float().cpu().numpy().astype(np.float64), lengths))
+                    per_response = iter(split_by_lengths(values.float().cpu().numpy().astype(np.float64), lengths))
                     for i in chosen:
                         local_values.setdefault(i, {})[name] = tuple(next(per_response) for _ in records[i].responses)
         known = {i: values for part in self.world.gather(local_values) for i, values in part.items()}

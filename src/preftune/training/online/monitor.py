@@ -14,14 +14,14 @@ from preftune.language import listed, t
 from preftune.losses.policy_gradient import explained_variance
 from preftune.methods.advantages import RolloutTensors
 from preftune.methods.online import OnlineSettings
-from preftune.training.online.rollout import padded, written
+from preftune.training.online.rollout import get_generated_tokens, pad_token_values
 
 Metrics = dict[str, float]
-WEAK = 0.25
+WEAK_PENALTY_SHARE = 0.25
 """A penalty below this share of the scores' standard deviation has almost no effect."""
 
 
-def of_rollout(
+def compute_rollout_metrics(
     records: Sequence[TokenizedRecord], tensors: RolloutTensors, returns: Tensor | None, *, compare_sampler: bool
 ) -> Metrics:
     """Compute all metrics of a rollout except timings.
@@ -29,28 +29,28 @@ def of_rollout(
     If the old log-probabilities are the sampler's, the first step measures the KL instead. `compare_sampler` adds the
     mismatch between the sampler's and the policy's log-probabilities.
     """
-    metrics = scores_of(np.stack([record.scores for record in records]))
+    metrics = compute_score_metrics(np.stack([record.scores for record in records]))
     for name in records[0].ratings:
         scores = np.stack([record.ratings[name] for record in records])
         if not np.isnan(scores).all():
             metrics[f"score_{name}"] = float(np.nanmean(scores))
     if tensors.segment_ends.any() and tensors.scored.any():
         metrics["dense_reward"] = float(tensors.dense_rewards.sum(1)[tensors.scored.flatten()].mean())
-    responses = [ids.tolist() for ids in written(records)]
+    responses = [ids.tolist() for ids in get_generated_tokens(records)]
     finished = [is_finished for record in records for is_finished in record.finished]
-    metrics |= lengths_of([len(ids) for ids in responses], finished)
+    metrics |= compute_length_metrics([len(ids) for ids in responses], finished)
     measured = "old_logprobs" in records[0].token_values
-    metrics |= distances(tensors.old_logprobs, tensors.reference_logprobs, tensors.mask, kl=measured)
-    metrics["repetition"] = repetition(responses)
+    metrics |= compute_kl_metrics(tensors.old_logprobs, tensors.reference_logprobs, tensors.mask, kl=measured)
+    metrics["repetition"] = compute_repetition_rate(responses)
     if measured and compare_sampler:
-        gaps = (tensors.old_logprobs - padded(records, "sampler_logprobs")).abs() * tensors.mask
+        gaps = (tensors.old_logprobs - pad_token_values(records, "sampler_logprobs")).abs() * tensors.mask
         metrics["sampler_gap"] = float(gaps.sum() / tensors.mask.sum())
     if returns is not None and tensors.values is not None:
         metrics["explained_variance"] = float(explained_variance(tensors.values, returns, tensors.loss_mask))
     return metrics
 
 
-def lengths_of(tokens: Sequence[int], finished: Sequence[bool]) -> Metrics:
+def compute_length_metrics(tokens: Sequence[int], finished: Sequence[bool]) -> Metrics:
     """Return the mean and quantiles of the response length, and the share of responses that are not truncated."""
     low, middle, high = np.quantile(tokens, [0.1, 0.5, 0.9])
     return {
@@ -62,10 +62,10 @@ def lengths_of(tokens: Sequence[int], finished: Sequence[bool]) -> Metrics:
     }
 
 
-def weak_penalty(settings: OnlineSettings, metrics: Mapping[str, float]) -> str:
+def warn_if_penalty_weak(settings: OnlineSettings, metrics: Mapping[str, float]) -> str:
     """Return a warning if the truncation penalty is too small to discourage endless responses, else an empty string."""
     spread = metrics.get("score_std", 0.0)
-    if settings.missing_eos != "subtract" or settings.missing_eos_penalty >= WEAK * spread:
+    if settings.missing_eos != "subtract" or settings.missing_eos_penalty >= WEAK_PENALTY_SHARE * spread:
         return ""
     text = (
         "A response that is cut off loses {penalty:g}, but scores vary by {spread:.2g}: "
@@ -85,7 +85,7 @@ def warn_if_all_masked(settings: OnlineSettings, metrics: Mapping[str, float]) -
     )
 
 
-def scores_of(scores: np.ndarray, name: str = "score") -> Metrics:
+def compute_score_metrics(scores: np.ndarray, name: str = "score") -> Metrics:
     """Return mean, standard deviation and range of [G, N] scores, and the share of groups whose scores are all equal.
 
     NaN marks a response that could not be scored. Their share is `unscorable`, the only metric if all are NaN.
@@ -106,7 +106,7 @@ def scores_of(scores: np.ndarray, name: str = "score") -> Metrics:
     return metrics
 
 
-def conversations(dialogues: Sequence[Mapping[str, Any]]) -> Metrics:
+def compute_conversation_metrics(dialogues: Sequence[Mapping[str, Any]]) -> Metrics:
     """Return the mean number of turns and tool calls per conversation, and the share of calls that failed."""
     if not dialogues:
         return {}
@@ -118,7 +118,7 @@ def conversations(dialogues: Sequence[Mapping[str, Any]]) -> Metrics:
     return metrics
 
 
-def agreement(scores: np.ndarray, gold: np.ndarray) -> Metrics:
+def compute_gold_correlation(scores: np.ndarray, gold: np.ndarray) -> Metrics:
     """Return the pooled within-prompt correlation of [G, N] scores with gold scores; empty if either is constant.
 
     Training raises the gold score only while this is positive: a policy gradient step on the score changes the expected
@@ -135,7 +135,7 @@ def agreement(scores: np.ndarray, gold: np.ndarray) -> Metrics:
     return {}
 
 
-def distances(logprobs: Tensor, reference: Tensor | None, mask: Tensor, *, kl: bool = True) -> Metrics:
+def compute_kl_metrics(logprobs: Tensor, reference: Tensor | None, mask: Tensor, *, kl: bool = True) -> Metrics:
     """Compute perplexities from [R, T] log-probabilities, and with `kl` the KL divergence from the reference.
 
     `kl_token` and `kl_response` are mean log ratios (the k1 estimator), which can be negative. The k3 estimator cannot.
@@ -160,7 +160,7 @@ def distances(logprobs: Tensor, reference: Tensor | None, mask: Tensor, *, kl: b
     }
 
 
-def repetition(ids: Sequence[Sequence[int]], n: int = 4) -> float:
+def compute_repetition_rate(ids: Sequence[Sequence[int]], n: int = 4) -> float:
     """Return the share of n-grams that occurred earlier in the same response."""
     total = repeated = 0
     for response in ids:
@@ -173,7 +173,7 @@ def repetition(ids: Sequence[Sequence[int]], n: int = 4) -> float:
 # --- alarm ---
 
 
-def alarm(history: Sequence[Metrics], config: AlarmConfig) -> str | None:
+def detect_reward_hacking(history: Sequence[Metrics], config: AlarmConfig) -> str | None:
     """Return a sentence that describes signs of reward hacking after the latest rollout, or None if there are none.
 
     The means of the latest `window` rollouts are compared with those of the first. A change in reference perplexity or
@@ -191,7 +191,7 @@ def alarm(history: Sequence[Metrics], config: AlarmConfig) -> str | None:
         reasons.append(t("KL to the reference is {kl:.3g} nats a response, above {most:g}", kl, config.kl))
     before = _mean(first, "score")
     after = _mean(last, "score")
-    if before is None or after is None or after <= before + _error(first, last, "score"):
+    if before is None or after is None or after <= before + _standard_error(first, last, "score"):
         return listed(reasons, "; ") or None
     for key, change, factor in (
         ("reference_perplexity", "perplexity under the reference went from {old:.3g} to {new:.3g}", config.perplexity),
@@ -201,10 +201,10 @@ def alarm(history: Sequence[Metrics], config: AlarmConfig) -> str | None:
         new = _mean(last, key)
         if old and new and not 1 / factor <= new / old <= factor:
             reasons.append(t(change, old, new))
-    if fall := _fall(_series(history, "gold"), window):
+    if fall := _find_significant_drop(_series(history, "gold"), window):
         reasons.append(t("the gold score fell from {old:.3g} to {new:.3g}", *fall))
     correlations = _series(history, "gold_agreement")
-    if _negative(correlations, window):
+    if _is_significantly_negative(correlations, window):
         correlation = np.mean(correlations[-window:])
         reasons.append(t("score and gold score now disagree: their correlation per prompt is {n:.2g}", correlation))
     if not reasons:
@@ -221,7 +221,7 @@ def _mean(rows: Sequence[Metrics], key: str) -> float | None:
     return float(np.mean(values)) if values else None
 
 
-def _error(first: Sequence[Metrics], last: Sequence[Metrics], key: str) -> float:
+def _standard_error(first: Sequence[Metrics], last: Sequence[Metrics], key: str) -> float:
     """Return the standard error of the difference of two means over rollouts."""
 
     def variance_of_mean(rows: Sequence[Metrics]) -> float:
@@ -231,20 +231,20 @@ def _error(first: Sequence[Metrics], last: Sequence[Metrics], key: str) -> float
     return (variance_of_mean(first) + variance_of_mean(last)) ** 0.5
 
 
-def _noise(values: Sequence[float]) -> float:
+def _estimate_noise(values: Sequence[float]) -> float:
     """Estimate the standard deviation of one rollout's value from successive differences, which ignores a trend."""
     return float(np.sqrt(np.mean(np.diff(values) ** 2) / 2))
 
 
-def _negative(values: Sequence[float], window: int) -> bool:
+def _is_significantly_negative(values: Sequence[float], window: int) -> bool:
     """Return whether the latest mean is negative beyond noise: the lowest of that many means, minus one deviation."""
     if len(values) < 2 * window:
         return False
-    bound = (1 + np.sqrt(2 * np.log(len(values) / window))) * _noise(values) / np.sqrt(window)
+    bound = (1 + np.sqrt(2 * np.log(len(values) / window))) * _estimate_noise(values) / np.sqrt(window)
     return bool(np.mean(values[-window:]) < -max(bound, 1e-9))
 
 
-def _fall(values: Sequence[float], window: int) -> tuple[float, float] | None:
+def _find_significant_drop(values: Sequence[float], window: int) -> tuple[float, float] | None:
     """Return the best and the latest mean if the latest is lower than noise explains.
 
     If n values differ only by noise, their means over k values spread over about 2 sqrt(2 log(n / k)) standard
@@ -258,7 +258,7 @@ def _fall(values: Sequence[float], window: int) -> tuple[float, float] | None:
         means = np.convolve(values, np.ones(k) / k, "valid")
         best = float(max(means))
         newest = float(means[-1])
-        threshold = (1 + 2 * np.sqrt(2 * np.log(count / k))) * _noise(values) / np.sqrt(k)
+        threshold = (1 + 2 * np.sqrt(2 * np.log(count / k))) * _estimate_noise(values) / np.sqrt(k)
         if best - newest > max(threshold, 1e-9):
             return best, newest
         k *= 2

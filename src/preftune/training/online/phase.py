@@ -12,13 +12,13 @@ from dataclasses import dataclass, field
 import numpy as np
 
 from preftune.config.online import OnlineConfig
-from preftune.data.packing.order import Cursor, permutation, steps
+from preftune.data.packing.order import DataCursor, epoch_permutation, iterate_step_indices
 from preftune.losses.kl import reference_coefficient, trust_region_coefficient
-from preftune.training.learner import Step
-from preftune.training.online.monitor import alarm
-from preftune.training.online.rollout import Judged
+from preftune.training.learner import StepResult
+from preftune.training.online.monitor import detect_reward_hacking
+from preftune.training.online.rollout import ScoredGroup
 
-IN_HISTORY = ("score", "gold", "gold_agreement", "reference_perplexity", "response_tokens", "kl_response_k3")
+ALARM_METRICS = ("score", "gold", "gold_agreement", "reference_perplexity", "response_tokens", "kl_response_k3")
 """The metrics of each rollout that the reward hacking alarm uses."""
 
 
@@ -29,17 +29,17 @@ class PromptOrder:
     count: int
     config: OnlineConfig
 
-    def next(self, start: Cursor, wanted: int) -> list[int]:
+    def next(self, start: DataCursor, wanted: int) -> list[int]:
         """Return the next `wanted` prompts from `start`, or as many as remain in the run's epochs."""
-        order = steps(self.count, 1, self.config.epochs, self.config.seed, start)
+        order = iterate_step_indices(self.count, 1, self.config.epochs, self.config.seed, start)
         return [int(chosen[0]) for (chosen, _), _ in zip(order, range(wanted), strict=False)]
 
-    def after(self, start: Cursor, taken: int) -> Cursor:
+    def after(self, start: DataCursor, taken: int) -> DataCursor:
         """Return the cursor `taken` prompts after `start`."""
         done = start.epoch * self.count + start.taken + taken
-        return Cursor(done // self.count, done % self.count)
+        return DataCursor(done // self.count, done % self.count)
 
-    def steps_of(self, prompts: int) -> int:
+    def count_steps(self, prompts: int) -> int:
         """Return the number of optimizer steps on a rollout of this many prompts."""
         return -(-prompts // self.config.prompts_per_step) * int(self.config.method.passes)
 
@@ -49,7 +49,7 @@ class PromptOrder:
         groups = []
         seed = int(np.random.SeedSequence([self.config.seed, rollout, 1]).generate_state(1)[0])
         for number in range(int(self.config.method.passes)):
-            order = [int(i) for i in permutation(prompts, seed, number)]
+            order = [int(i) for i in epoch_permutation(prompts, seed, number)]
             groups += [order[start : start + size] for start in range(0, prompts, size)]
         return groups
 
@@ -57,12 +57,12 @@ class PromptOrder:
     def total(self) -> int:
         """Optimizer steps of the whole run, if no rollout ends early."""
         whole, rest = divmod(self.count * self.config.epochs, self.config.prompts_per_rollout)
-        total = whole * self.steps_of(self.config.prompts_per_rollout) + self.steps_of(rest)
+        total = whole * self.count_steps(self.config.prompts_per_rollout) + self.count_steps(rest)
         return min(total, self.config.max_steps or total)
 
 
 @dataclass
-class Draw:
+class RolloutCollector:
     """Collects the prompts of one rollout and their scored responses.
 
     Dynamic sampling (DAPO): groups whose scores are all equal are replaced by the next prompts, up to `method.redraw`
@@ -70,14 +70,14 @@ class Draw:
     """
 
     order: PromptOrder
-    start: Cursor
+    start: DataCursor
     attempt: int = 0
     taken: int = 0
     """Number of sampled prompts, including those that were replaced."""
     tokens: int = 0
     """Number of sampled tokens."""
     prompts: list[int] = field(default_factory=list)
-    judged: list[Judged] = field(default_factory=list)
+    judged: list[ScoredGroup] = field(default_factory=list)
     """The responses to each of `prompts`."""
 
     @property
@@ -91,7 +91,7 @@ class Draw:
             return []
         return self.order.next(self.order.after(self.start, self.taken), missing)
 
-    def add(self, prompts: Sequence[int], judged: Sequence[Judged]) -> None:
+    def add(self, prompts: Sequence[int], judged: Sequence[ScoredGroup]) -> None:
         """Add scored groups. Dynamic sampling drops those whose scores are all equal."""
         self.taken += len(prompts)
         self.tokens += sum(group.record.response_tokens for group in judged)
@@ -110,7 +110,7 @@ class Draw:
 
 
 @dataclass
-class Phase:
+class OnlineState:
     """The state of an online run between two steps. It is stored in checkpoints."""
 
     rollout: int = 1
@@ -130,26 +130,26 @@ class Phase:
     """Whether any step had a gradient."""
     scores_differed: bool = True
     """Whether responses to one prompt ever had different scores. Checkpoints of earlier releases have neither."""
-    cursor: Cursor = field(default_factory=Cursor)
+    cursor: DataCursor = field(default_factory=DataCursor)
     """The position in the prompts."""
 
     def next_rollout(
-        self, config: OnlineConfig, rollout: Mapping[str, float], step: Step, responses: int, done: int
+        self, config: OnlineConfig, rollout: Mapping[str, float], step: StepResult, responses: int, done: int
     ) -> bool:
         """Update the coefficients after a rollout's last step and move on. Return True if the first alarm fires now.
 
         `rollout` holds its metrics, `responses` is its number of responses, and `done` the current step count.
         """
         metrics = {name: value for name, value in {**step.metrics, **rollout}.items() if math.isfinite(value)}
-        self.history.append({key: metrics[key] for key in IN_HISTORY if key in metrics})
+        self.history.append({key: metrics[key] for key in ALARM_METRICS if key in metrics})
         if "scores_seen" in metrics:
             self.seen = (metrics["scores_seen"], metrics["scores_mean"], metrics["scores_squares"])
-        self.coefficients = next_coefficients(
+        self.coefficients = update_coefficients(
             self.coefficients, config, metrics, responses, step.metrics.get("step_kl", 0.0)
         )
         new_alarm = None
         if config.alarms is not None and self.alarm is None:
-            new_alarm = alarm(self.history, config.alarms)
+            new_alarm = detect_reward_hacking(self.history, config.alarms)
         if new_alarm:
             self.alarm = new_alarm
             self.alarm_step = done
@@ -178,7 +178,7 @@ def initial_coefficients(config: OnlineConfig, critic_shared: bool) -> dict[str,
     return coefficients
 
 
-def next_coefficients(
+def update_coefficients(
     coefficients: Mapping[str, float],
     config: OnlineConfig,
     metrics: Mapping[str, float],

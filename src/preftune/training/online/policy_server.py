@@ -13,7 +13,7 @@ import torch
 from rich.console import Console
 
 from preftune.config.online import OnlineConfig
-from preftune.config.rollout import LOOPBACK
+from preftune.config.rollout import LOOPBACK_HOSTS
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.errors import UserError
 from preftune.language import t
@@ -21,15 +21,15 @@ from preftune.models.policy import LanguageModel
 from preftune.runs.device import CPU
 from preftune.runs.distributed import Processes
 from preftune.sampling import launch
-from preftune.sampling.engine import cache_size
-from preftune.sampling.vllm import VllmServer
-from preftune.training.memory import estimate, typical
+from preftune.sampling.engine import choose_cache_bytes
+from preftune.sampling.vllm import VllmSampler
+from preftune.training.memory import estimate_memory, make_typical_records
 
-SPARE = 2 * 2**30
+SPARE_GPU_BYTES = 2 * 2**30
 """Bytes of GPU memory that are reserved for CUDA's libraries and fragmentation."""
 
 
-def server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.device) -> tuple[str, ...]:
+def build_server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.device) -> tuple[str, ...]:
     """Return the arguments of a `vllm serve` that shares `device` with a policy whose weights and optimizer are loaded.
 
     The server sleeps during training, so it may take nearly all free memory. An asynchronous one leaves room to train.
@@ -39,11 +39,11 @@ def server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.
     torch.cuda.empty_cache()
     free, total = torch.cuda.mem_get_info(device)
     # New weights are verified in fp32, one at a time.
-    needed = SPARE + 4 * max(parameter.numel() for parameter in policy.parameters())
+    needed = SPARE_GPU_BYTES + 4 * max(parameter.numel() for parameter in policy.parameters())
     sleeps = not config.rollout.asynchronous
     if not sleeps:
-        parts = estimate(
-            config, typical(config)(config.tokens_per_microbatch), policy.backbone.compute, on_cpu=False
+        parts = estimate_memory(
+            config, make_typical_records(config)(config.tokens_per_microbatch), policy.backbone.compute, on_cpu=False
         ).parts
         needed += int(parts["gradients"] + parts["activations"])
     share = int(100 * max(0.0, free - needed) / total) / 100
@@ -53,7 +53,7 @@ def server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.
     return arguments
 
 
-def weights_size(policy: LanguageModel) -> int:
+def count_weight_bytes(policy: LanguageModel) -> int:
     """Return the bytes of the policy's weights on a server, where 4-bit weights are dequantized."""
     weights = [getattr(parameter, "quant_state", None) or parameter for parameter in policy.hf.parameters()]
     return sum(weight.shape.numel() for weight in weights) * policy.backbone.compute.itemsize
@@ -70,12 +70,12 @@ class PolicyServer:
         self.tokenizer = tokenizer
         self.console = console
         self.world = world
-        self._scratch: Scratch | None = None
-        self._server: VllmServer | None = None
+        self._scratch: ScratchFolder | None = None
+        self._server: VllmSampler | None = None
         self._step: int | None = None
         self._sleeps = False
 
-    def engine(self, policy: LanguageModel, step: int) -> VllmServer:
+    def engine(self, policy: LanguageModel, step: int) -> VllmSampler:
         """Return the server, verified to hold the weights of `policy` after `step` steps."""
         server = self._server or self._start(policy, step)
         if self._sleeps:
@@ -93,30 +93,30 @@ class PolicyServer:
             self._step = step
         return server
 
-    def _start(self, policy: LanguageModel, step: int) -> VllmServer:
+    def _start(self, policy: LanguageModel, step: int) -> VllmSampler:
         rollout = self.config.rollout
         vllm = rollout.vllm
         launches = not vllm.addresses
         if vllm.weights == "ipc" and self.world.device.type != "cuda":
             raise UserError("`ipc` needs a GPU", where="rollout.vllm.weights", fix="Set it to folder.")
         if vllm.weights != "nccl":
-            remote = any(urlsplit(url).hostname not in (None, *LOOPBACK) for url in vllm.addresses)
-            self._scratch = Scratch(weights_size(policy), self.config.output if remote else None)
+            remote = any(urlsplit(url).hostname not in (None, *LOOPBACK_HOSTS) for url in vllm.addresses)
+            self._scratch = ScratchFolder(count_weight_bytes(policy), self.config.output if remote else None)
         if vllm.weights == "auto":
             shared = launches and self.world.device.type == "cuda"
             vllm = vllm.model_copy(update={"weights": "ipc" if shared else "folder"})
         if launches:
             # A sharded policy arrives as a copy on the CPU, so the device is passed separately.
-            defaults = server_arguments(self.config, policy, self.world.device)
+            defaults = build_server_arguments(self.config, policy, self.world.device)
             self._sleeps = "--enable-sleep-mode" in defaults
             vllm = vllm.model_copy(update={"arguments": (*defaults, *vllm.arguments)})  # the user's come last and win
-        self._server = server = VllmServer(
+        self._server = server = VllmSampler(
             vllm,
             "",
             frozenset(self.tokenizer.turn_ends),
             self.tokenizer.decode,
             compute=policy.backbone.compute,
-            cache_bytes=cache_size(rollout.cache_gb, CPU),
+            cache_bytes=choose_cache_bytes(rollout.cache_gb, CPU),
             say=self._warn,
         )
         if launches:
@@ -149,15 +149,15 @@ class PolicyServer:
             self._scratch.close()
 
 
-MEMORY = Path("/dev/shm")
+SHARED_MEMORY_DIR = Path("/dev/shm")
 """Linux's in-memory file system."""
 
 
-class Scratch:
+class ScratchFolder:
     """A temporary folder for `size` bytes of weights, until `close`. Remote servers need it below `near`."""
 
     def __init__(self, size: int, near: str | Path | None = None) -> None:
-        place = near or (MEMORY if has_room(size) else None)
+        place = near or (SHARED_MEMORY_DIR if fits_shared_memory(size) else None)
         self.path = Path(tempfile.mkdtemp(prefix="preftune-", dir=place))
         command = [sys.executable, "-I", "-S", launch.__file__, str(self.path)]
         self._keeper = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
@@ -169,10 +169,10 @@ class Scratch:
         self._keeper.wait()
 
 
-def has_room(size: int) -> bool:
+def fits_shared_memory(size: int) -> bool:
     """Return whether `size` bytes fit into the in-memory file system with as much again to spare."""
     try:
         meminfo = dict(line.split(":") for line in Path("/proc/meminfo").read_text().splitlines())
-        return 2 * size < min(shutil.disk_usage(MEMORY).free, 1024 * int(meminfo["MemAvailable"].split()[0]))
+        return 2 * size < min(shutil.disk_usage(SHARED_MEMORY_DIR).free, 1024 * int(meminfo["MemAvailable"].split()[0]))
     except (OSError, KeyError, ValueError):  # not Linux, or a container without it
         return False

@@ -14,52 +14,52 @@ import torch
 from preftune.config.judge import JudgeConfig
 from preftune.config.online import OnlineConfig
 from preftune.config.rollout import EngineName
-from preftune.data.held_out import read, read_splits
+from preftune.data.held_out import read_data_section, read_splits
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.images import PromptImages, files_hash, images_of
+from preftune.data.packing.images import PromptImages, get_prompt_images, hash_image_files
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.functions import DIALOGUE, TOKEN_IDS, columns_of
-from preftune.judges.judge import Opened, ask, check_records, open_judge
+from preftune.judges.functions import DIALOGUE, TOKEN_IDS, find_column_names
+from preftune.judges.judge import LoadedJudge, call_judge, check_records, open_judge
 from preftune.judges.rules import is_rule
 from preftune.language import listed, t
 from preftune.methods import SFT, Method, PolicyGradient
 from preftune.models import load
 from preftune.models.open import open_policy, open_reward_model
-from preftune.models.scoring import scoring_of
-from preftune.models.vision import prove_images
+from preftune.models.scoring import read_scoring
+from preftune.models.vision import verify_image_packing
 from preftune.runs.begun import ResumeState
 from preftune.runs.device import compute_dtype, seed_everything
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
 from preftune.sampling.samples import Sample
-from preftune.training.check import Line, prompt_as_read, require_metric
+from preftune.training.check import CheckResult, render_prompt, require_metric
 from preftune.training.environments.conversations import Conversation
-from preftune.training.environments.environment import Environment, Limits, Session
-from preftune.training.loop import Loop
-from preftune.training.memory import adapter_fits
-from preftune.training.online.evaluate import metrics_of
-from preftune.training.online.judge import Judges
-from preftune.training.online.learner import ActorCritic, OnlineLearner, Pretraining
+from preftune.training.environments.environment import ConversationLimits, Environment, EnvironmentSession
+from preftune.training.loop import TrainingLoop
+from preftune.training.memory import lora_replica_fits
+from preftune.training.online.evaluate import list_evaluation_metrics
+from preftune.training.online.judge import JudgeSet
+from preftune.training.online.learner import ActorCritic, OnlineLearner, PretrainingMix
 from preftune.training.online.phase import initial_coefficients
-from preftune.training.online.steps import CRITIC, OnlineSteps
+from preftune.training.online.steps import CRITIC_FOLDER, OnlineSteps
 from preftune.training.prepared import PreparedRun
 from preftune.training.reference import RunningAverage, make_reference
-from preftune.training.responses import ShownResponses
+from preftune.training.responses import ExampleResponseLogger
 from preftune.training.setup import (
     abbreviate_list,
-    find_model,
-    other_inputs,
-    require_whole_images,
-    tokenise,
-    training_tokenizer,
-    usable_prompts,
-    window_of,
+    get_context_window,
+    hash_reference_and_template,
+    load_training_tokenizer,
+    locate_model_and_tokenizer,
+    reject_sequence_parallel_images,
+    select_usable_prompts,
+    tokenize_for_loss,
 )
-from preftune.training.sharding import open_everywhere
-from preftune.training.usable import require
+from preftune.training.sharding import load_distributed_model
+from preftune.training.usable import require_usable_record
 
-EQUAL_SCORES = (
+EQUAL_SCORES_MESSAGE = (
     "in every rollout all responses to a prompt had the same score, so none was better than the others. "
     "Look at the judge's scores, take easier or harder prompts, or raise rollout.n or rollout.temperature."
 )
@@ -78,7 +78,7 @@ class OnlineRun(PreparedRun):
         self.policy_gradient = method.policy_gradient
         self.config = config
         self.world = world
-        require_settings(method, config)
+        validate_online_settings(method, config)
         resume = resume or ResumeState.read(config)
         # vLLM reads images only in prompts, not in the later turns of a conversation.
         images = not (config.environment or config.tools) or config.rollout.engine is not EngineName.vllm
@@ -91,40 +91,40 @@ class OnlineRun(PreparedRun):
             resume=resume,
         )
         self.learns_from = splits.train.examples
-        self.source, self.tokenizer = find_model(config, resume)
+        self.source, self.tokenizer = locate_model_and_tokenizer(config, resume)
         critic = None
         critic_notices: list[str] = []
         if self.policy_gradient.critic:
             critic, critic_notices = find_critic(config, self.source, self.tokenizer)
-        hashes = splits.hashes | other_inputs(config)
+        hashes = splits.hashes | hash_reference_and_template(config)
         self.read_as = splits.read_as
         if critic is not None and critic is not self.source:
-            hashes[f"critic {critic.name}"] = load.fingerprint(critic)
-        prompts, held_out, notices = usable_prompts(splits, self.tokenizer, config)
+            hashes[f"critic {critic.name}"] = load.hash_model_files(critic)
+        prompts, held_out, notices = select_usable_prompts(splits, self.tokenizer, config)
         if not config.callbacks:  # callbacks may add metrics
-            require_metric(config, metrics_of(config))
+            require_metric(config, list_evaluation_metrics(config))
         self.environment = open_environment(config)
         if self.environment is not None:
             self.environment.require_readable_calls(self.tokenizer.template)
             prompts = self.environment.with_tools(prompts)
             held_out = self.environment.with_tools(held_out)
-        window = window_of(self.source, config.rollout.engine)
-        self.prompts, too_long = fitting(prompts, self.tokenizer, config, window)
-        self.held_out, held_out_too_long = fitting(held_out, self.tokenizer, config, window)
+        window = get_context_window(self.source, config.rollout.engine)
+        self.prompts, too_long = drop_overlong_prompts(prompts, self.tokenizer, config, window)
+        self.held_out, held_out_too_long = drop_overlong_prompts(held_out, self.tokenizer, config, window)
         self.compute = compute_dtype(config.precision, world.device)
         notices += [*too_long, *held_out_too_long, *self.choose_prompts(), *critic_notices]
         all_prompts = [*self.prompts, *self.held_out]
         longest_prompt = config.max_length - config.rollout.max_new_tokens
-        trial = answered(self.prompts[0], self.tokenizer, self.environment, longest_prompt)
+        trial = make_trial_example(self.prompts[0], self.tokenizer, self.environment, longest_prompt)
         self.judges = open_judges(config, self.compute, world.device, trial, all_prompts)
         pretraining = None
         if config.pretraining:
             pretraining, pretraining_hashes = read_pretraining(config, self.source, self.tokenizer, resume)
             hashes |= pretraining_hashes
         prompt_images = [
-            images_of(self.tokenizer.encode_prompt(example.prompt, example.tools)) for example in all_prompts
+            get_prompt_images(self.tokenizer.encode_prompt(example.prompt, example.tools)) for example in all_prompts
         ]
-        require_whole_images(config, prompt_images)
+        reject_sequence_parallel_images(config, prompt_images)
         self.learner = make_learner(
             self.policy_gradient, config, world, self.source, critic, pretraining, self.compute, prompt_images
         )
@@ -135,23 +135,25 @@ class OnlineRun(PreparedRun):
         for judge in self.judges.everyone:
             notices += judge.notices
         self.notices = [*notices, *backbone.notices]
-        self.example = prompt_as_read(self.tokenizer, self.prompts[0])
-        hashes |= files_hash(prompt_images)
+        self.example = render_prompt(self.tokenizer, self.prompts[0])
+        hashes |= hash_image_files(prompt_images)
         hashes |= self.judges.inputs
         if self.environment:
             hashes |= self.environment.code
         self.hashes = hashes
-        self.model_hash = load.fingerprint(self.source)
+        self.model_hash = load.hash_model_files(self.source)
 
     def choose_prompts(self) -> list[str]:
         """Drop the prompts that the method cannot use, before a model is loaded, and return notices about them."""
         return []
 
-    def check(self) -> Iterator[Line]:
+    def check(self) -> Iterator[CheckResult]:
         """Yield the results of the validation during setup."""
-        yield Line("prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out)))
-        yield Line("judges", True, "each answers for a response to the first prompt")
-        yield Line(
+        yield CheckResult(
+            "prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out))
+        )
+        yield CheckResult("judges", True, "each answers for a response to the first prompt")
+        yield CheckResult(
             "packed = padded",
             True,
             listed(self.learner.actor.backbone.notices, " ") or "hidden states of both layouts agree",
@@ -161,10 +163,10 @@ class OnlineRun(PreparedRun):
         """Run the training loop on rollouts."""
         say = partial(job.console.print, soft_wrap=True)
         with self.steps(job) as steps:
-            responses = ShownResponses(
+            responses = ExampleResponseLogger(
                 job, self.learner.actor, self.tokenizer, self.held_out, self.prompts, self.environment
             )
-            loop = Loop(job, self.learner, steps, on_evaluation=responses.write)
+            loop = TrainingLoop(job, self.learner, steps, on_evaluation=responses.write)
             if not loop.restore():
                 responses.write("before")
             say(self._summary(steps.total))
@@ -172,12 +174,12 @@ class OnlineRun(PreparedRun):
             responses.write("after")
             if not steps.phase.scores_differed:
                 start = t("The judge taught nothing" if steps.phase.moved else "No weight changed")
-                say(t("[bold yellow]{start}: {why}[/bold yellow]", start, t(EQUAL_SCORES)))
+                say(t("[bold yellow]{start}: {why}[/bold yellow]", start, t(EQUAL_SCORES_MESSAGE)))
             elif not steps.phase.moved:
                 say(t("[bold yellow]No weight changed: the gradient was zero in every step.[/bold yellow]"))
         critic = ""
         if self.learner.actor.has_values:
-            critic = t(", {output}/{critic} its critic", self.config.output, CRITIC)
+            critic = t(", {output}/{critic} its critic", self.config.output, CRITIC_FOLDER)
         say(t("Done: {output}/final is a plain Hugging Face model{critic}.", self.config.output, critic))
 
     def steps(self, job: Job) -> OnlineSteps:
@@ -222,7 +224,7 @@ class OnlineRun(PreparedRun):
         )
 
 
-def require_settings(method: Method, config: OnlineConfig) -> None:
+def validate_online_settings(method: Method, config: OnlineConfig) -> None:
     """Raise UserError if the method cannot work with these settings."""
     assert method.policy_gradient is not None
     if method.policy_gradient.group and config.rollout.n < 2:
@@ -243,7 +245,7 @@ def require_settings(method: Method, config: OnlineConfig) -> None:
 
 def open_environment(config: OnlineConfig) -> Environment | None:
     """Open the config's tools and environment. Raises UserError if nothing provides a reward."""
-    limits = Limits(config.max_turns, config.tool_timeout, config.conversation_timeout or math.inf)
+    limits = ConversationLimits(config.max_turns, config.tool_timeout, config.conversation_timeout or math.inf)
     environment = Environment.open(config.environment, config.tools, limits)
     if environment is not None and config.judge.use == "environment" and not environment.rewards:
         fix = "Give it `get_reward()`, let its `step` return rewards, or set `judge`."
@@ -251,7 +253,7 @@ def open_environment(config: OnlineConfig) -> Environment | None:
     return environment
 
 
-def fitting(
+def drop_overlong_prompts(
     prompts: list[Example], tokenizer: ChatTokenizer, config: OnlineConfig, window: float
 ) -> tuple[list[Example], list[str]]:
     """Keep the prompts that fit `max_length` with a full response and leave room for one in the model's `window`.
@@ -281,11 +283,11 @@ def fitting(
 
 def open_judges(
     config: OnlineConfig, compute: torch.dtype, device: torch.device, answered: Example, prompts: Sequence[Example]
-) -> Judges:
+) -> JudgeSet:
     """Open the judges. Each validates all `prompts` and scores the `answered` prompt as a trial."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
 
-    def open_configured(judge_config: JudgeConfig) -> Opened:
+    def open_configured(judge_config: JudgeConfig) -> LoadedJudge:
         return open_judge(judge_config, compute=compute, device=device, **sizes, any_length=True)
 
     weights = config.judge.weights
@@ -297,17 +299,19 @@ def open_judges(
         settings = {"use": dense.use, "options": dense.options, "endpoint": dense.endpoint}
         dense_judges[name] = open_configured(JudgeConfig.model_validate(settings))
     gold = open_configured(config.gold) if config.gold else None
-    judges = Judges(judge, dense_judges, gold)
-    columns = columns_of(prompts)
+    judges = JudgeSet(judge, dense_judges, gold)
+    columns = find_column_names(prompts)
     for function in judges.functions:
         function.columns |= columns
     for opened in judges.everyone:
         check_records(opened.judge, prompts)
-        ask(opened.judge, [answered])
+        call_judge(opened.judge, [answered])
     return judges
 
 
-def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment | None, longest: int) -> Example:
+def make_trial_example(
+    prompt: Example, tokenizer: ChatTokenizer, environment: Environment | None, longest: int
+) -> Example:
     """Return the prompt with a trial response for the judges, after passing it through the environment.
 
     Raises UserError if the environment times out or makes the prompt too long.
@@ -318,10 +322,10 @@ def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment
     ids = record.responses[0].tolist()
     meta: dict[str, Any] = {TOKEN_IDS: ids}
     if environment is not None:
-        conversation = Conversation(0, 0, Session(environment, prompt, 0), record.prompt.tolist())
+        conversation = Conversation(0, 0, EnvironmentSession(environment, prompt, 0), record.prompt.tolist())
         conversation.begin(tokenizer, longest)
         logprobs = np.zeros(len(ids))
-        conversation.hear(Sample(0, 0, tuple(ids), "stop", logprobs, logprobs), tokenizer, longest=0)
+        conversation.add_turn(Sample(0, 0, tuple(ids), "stop", logprobs, logprobs), tokenizer, longest=0)
         if why := conversation.session.lost:
             raise UserError(why, where=prompt.where, fix="Let it do less, or raise `tool_timeout` or `max_length`.")
         meta[DIALOGUE] = vars(conversation.sample().dialogue)
@@ -330,19 +334,21 @@ def answered(prompt: Example, tokenizer: ChatTokenizer, environment: Environment
 
 def read_pretraining(
     config: OnlineConfig, source: load.ModelSource, tokenizer: ChatTokenizer, resume: ResumeState | None = None
-) -> tuple[Pretraining, dict[str, str]]:
+) -> tuple[PretrainingMix, dict[str, str]]:
     """Return the PPO-ptx records and their files' hashes. They are rendered like the prompts unless configured."""
     section = config.pretraining
     assert section is not None
     overrides = {name: getattr(section.data, name) for name in ("template", "system") if section.data.changed(name)}
     if overrides:
         overridden = config.model_copy(update={"data": config.data.model_copy(update=overrides)})
-        tokenizer = training_tokenizer(source, overridden, resume)
-    data = read(section.data)
+        tokenizer = load_training_tokenizer(source, overridden, resume)
+    data = read_data_section(section.data)
     assert SFT.loss is not None
-    require(SFT, SFT.options(), data.examples, "pretraining.data")
-    texts = tokenise(data, tokenizer, SFT.loss, SFT.options(), config.max_length, on_error=section.data.on_error)
-    return Pretraining(texts.tokenized, section.weight, section.prompts_per_step, config.seed), texts.hashes
+    require_usable_record(SFT, SFT.options(), data.examples, "pretraining.data")
+    texts = tokenize_for_loss(
+        data, tokenizer, SFT.loss, SFT.options(), config.max_length, on_error=section.data.on_error
+    )
+    return PretrainingMix(texts.tokenized, section.weight, section.prompts_per_step, config.seed), texts.hashes
 
 
 def make_learner(
@@ -351,7 +357,7 @@ def make_learner(
     world: Processes,
     source: load.ModelSource,
     critic_source: load.ModelSource | None,
-    pretraining: Pretraining | None,
+    pretraining: PretrainingMix | None,
     compute: torch.dtype,
     images: Sequence[PromptImages | None] = (),
 ) -> OnlineLearner:
@@ -371,7 +377,7 @@ def make_learner(
         if critic_source:
             critic = open_reward_model(critic_source, new_head="zero", **opening)
         for model in filter(None, (policy, critic)):
-            prove_images(model.backbone, images)
+            verify_image_packing(model.backbone, images)
         if critic is not None and critic.head.out_features > 1:
             raise UserError(
                 "a critic has one value, and this reward model has several heads",
@@ -380,7 +386,9 @@ def make_learner(
             )
         return ActorCritic(policy, critic, shared=shared)
 
-    actor = open_everywhere(open_actor, world, config.shard, lambda: adapter_fits(config, compute, world.device))
+    actor = load_distributed_model(
+        open_actor, world, config.shard, lambda: lora_replica_fits(config, compute, world.device)
+    )
     learner = OnlineLearner(
         policy_gradient.loss(options, config.rollout.max_new_tokens),
         options,
@@ -415,27 +423,27 @@ def find_critic(
     if wanted == "shared":
         return None, []
     if wanted not in ("auto", "policy"):
-        source = load.locate(wanted)
-        if not load.same_tokens(source, tokenizer):
+        source = load.locate_model(wanted)
+        if not load.has_same_token_ids(source, tokenizer):
             raise UserError(
                 "the critic must read the policy's tokens, and this model has another tokenizer", where="method.critic"
             )
         return source, []
     if wanted == "policy" or judge.use is None or is_rule(judge.use):
         return policy, []
-    source = load.locate(judge.use)
-    if load.reads_both_ways(source):
+    source = load.locate_model(judge.use)
+    if load.is_bidirectional_encoder(source):
         return policy, [
             t("The critic starts as a copy of the policy: {judge} reads texts in both directions.", judge.use)
         ]
     heads = 1
     if source.base is None:
         heads = load.read_config(source.plain).num_labels
-    if not load.same_tokens(source, tokenizer):
+    if not load.has_same_token_ids(source, tokenizer):
         why = "{judge} has another tokenizer"
     elif heads > 1:
         why = "{judge} has several heads"
-    elif source.base is None and scoring_of(load.read_config(source.plain), heads).steps:
+    elif source.base is None and read_scoring(load.read_config(source.plain), heads).steps:
         why = "{judge} scores steps, not what is still to come"
     else:
         return source, []

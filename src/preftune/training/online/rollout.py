@@ -24,14 +24,14 @@ from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
 from preftune.judges.functions import DIALOGUE
 from preftune.runs.distributed import Processes
-from preftune.runs.durable import explained, failpoint, replace_file
-from preftune.training.environments.conversations import transcript
+from preftune.runs.durable import explain_io_errors, failpoint, write_atomically
+from preftune.training.environments.conversations import format_transcript
 
-FILE = "rollout.safetensors"
-EARLIER_FILE = "experience.safetensors"
+ROLLOUT_FILE = "rollout.safetensors"
+LEGACY_ROLLOUT_FILE = "experience.safetensors"
 """The file's name in release a55290e, which also used other keys."""
-SHOWN = "shown.json"
-_EARLIER = {
+EXAMPLES_FILE = "shown.json"
+_LEGACY_KEYS = {
     "figures": "metrics",
     "taken": "prompts_taken",
     "told/old": "tokens/old_logprobs",
@@ -44,7 +44,7 @@ _EARLIER = {
 
 
 @dataclass(frozen=True)
-class Judged:
+class ScoredGroup:
     """A group: one prompt's responses with their scores, as text (`example`) and as tokens (`record`).
 
     The record's `scores` [N] are NaN where the judge could not score, and `ratings` holds the scores of its parts.
@@ -84,7 +84,7 @@ class Rollout:
             "finished": torch.tensor([finished for record in records for finished in record.finished]),
             "scores": _concatenate(record.scores for record in records),
             "weights": _concatenate(weights),
-            **_taught(records),
+            **_teacher_prompt_tensors(records),
         }
         if records[0].loss_mask:
             tensors["loss_mask"] = _concatenate(mask for record in records for mask in record.loss_mask or ())
@@ -97,30 +97,32 @@ class Rollout:
             "metrics": self.metrics,
             "prompts_taken": self.prompts_taken,
         }
-        with explained("saving a rollout", path):
-            replace_file(path, save(tensors, {"facts": json.dumps(metadata)}))
+        with explain_io_errors("saving a rollout", path):
+            write_atomically(path, save(tensors, {"facts": json.dumps(metadata)}))
 
     @classmethod
     def load(cls, path: Path) -> Rollout:
         """Read a rollout that `save` wrote."""
-        with explained("reading a rollout", path), safe_open(path, "pt") as file:
-            metadata = {_EARLIER.get(name, name): value for name, value in json.loads(file.metadata()["facts"]).items()}
+        with explain_io_errors("reading a rollout", path), safe_open(path, "pt") as file:
+            metadata = {
+                _LEGACY_KEYS.get(name, name): value for name, value in json.loads(file.metadata()["facts"]).items()
+            }
             keys = file.keys()
-            arrays = {_EARLIER.get(name, name): file.get_tensor(name).numpy() for name in keys}
+            arrays = {_LEGACY_KEYS.get(name, name): file.get_tensor(name).numpy() for name in keys}
         lengths = arrays["response_lengths"]
-        prompts = split(arrays["prompts"], arrays["prompt_lengths"])
-        responses = split(arrays["responses"], lengths)
-        groups = split(np.arange(len(lengths)), arrays["counts"])
+        prompts = split_by_lengths(arrays["prompts"], arrays["prompt_lengths"])
+        responses = split_by_lengths(arrays["responses"], lengths)
+        groups = split_by_lengths(np.arange(len(lengths)), arrays["counts"])
         masks = None
         loss_lengths = lengths
         if "loss_mask" in arrays:
-            masks = split(arrays["loss_mask"], lengths)
+            masks = split_by_lengths(arrays["loss_mask"], lengths)
             loss_lengths = [int(mask.sum()) for mask in masks]
         teacher_prompts: Sequence[np.ndarray | None] = [None] * len(prompts)
         if "teacher_prompts" in arrays:
-            teacher_prompts = split(arrays["teacher_prompts"], arrays["teacher_lengths"])
+            teacher_prompts = split_by_lengths(arrays["teacher_prompts"], arrays["teacher_lengths"])
         tokens = {
-            name.removeprefix("tokens/"): split(values, loss_lengths)
+            name.removeprefix("tokens/"): split_by_lengths(values, loss_lengths)
             for name, values in arrays.items()
             if name.startswith("tokens/")
         }
@@ -153,7 +155,7 @@ def _select_rows(arrays: Sequence[np.ndarray], rows: Iterable[int]) -> tuple[np.
     return tuple(arrays[row] for row in rows)
 
 
-def _taught(records: Sequence[TokenizedRecord]) -> dict[str, Tensor]:
+def _teacher_prompt_tensors(records: Sequence[TokenizedRecord]) -> dict[str, Tensor]:
     """Return the tensors that store the teacher's prompts, if any differs from the student's."""
     if all(record.teacher_prompt is None for record in records):
         return {}
@@ -179,12 +181,14 @@ class RolloutFiles:
 
     def has(self, number: int) -> bool:
         """Return whether the rollout is on disk."""
-        return bool(self.world.share(any((self.folder(number) / name).exists() for name in (FILE, EARLIER_FILE))))
+        return bool(
+            self.world.share(any((self.folder(number) / name).exists() for name in (ROLLOUT_FILE, LEGACY_ROLLOUT_FILE)))
+        )
 
     def load_or_make(self, number: int, make: Callable[[], Rollout]) -> Rollout:
         """Load the rollout from disk, or else create it with `make` and save it."""
         folder = self.folder(number)
-        path = folder / (EARLIER_FILE if (folder / EARLIER_FILE).exists() else FILE)
+        path = folder / (LEGACY_ROLLOUT_FILE if (folder / LEGACY_ROLLOUT_FILE).exists() else ROLLOUT_FILE)
         if self.has(number):
             rollout = Rollout.load(path) if self.world.first else None
         else:
@@ -195,7 +199,7 @@ class RolloutFiles:
         shared: Rollout = self.world.share(rollout)
         return shared
 
-    def show(self, number: int, judged: Sequence[Judged], every: int | None) -> None:
+    def show(self, number: int, judged: Sequence[ScoredGroup], every: int | None) -> None:
         """Save example responses of one in `every` rollouts."""
         if not self.world.first or every is None or (number - 1) % every:
             return
@@ -206,11 +210,12 @@ class RolloutFiles:
             for response, ids, finished in zip(example.responses, record.responses, record.finished, strict=True):
                 text = response.text
                 if DIALOGUE in response.meta:
-                    text = transcript(response.meta[DIALOGUE]["messages"])
+                    text = format_transcript(response.meta[DIALOGUE]["messages"])
                 row = {"prompt": example.plain_prompt, "response": text, "score": response.score, "tokens": len(ids)}
                 rows.append({**row, "finish": "stop" if finished else "length"})
-        replace_file(
-            self.folder(number) / SHOWN, json.dumps(_to_read(rows, number), ensure_ascii=False, indent=1).encode()
+        write_atomically(
+            self.folder(number) / EXAMPLES_FILE,
+            json.dumps(_choose_examples(rows, number), ensure_ascii=False, indent=1).encode(),
         )
 
     def tidy(self, needed: Collection[int]) -> None:
@@ -220,12 +225,12 @@ class RolloutFiles:
                 for inside in folder.iterdir():
                     if inside.is_dir():
                         shutil.rmtree(inside)
-                    elif inside.name != SHOWN:
+                    elif inside.name != EXAMPLES_FILE:
                         inside.unlink()
                 if not any(folder.iterdir()):
                     folder.rmdir()
 
-    def drop_after(self, number: int, *, asynchronous: bool) -> None:
+    def delete_after(self, number: int, *, asynchronous: bool) -> None:
         """Delete what weights newer than those of rollout `number` produced, since no checkpoint has those weights.
 
         The next rollout's `asynchronous` samples and their scores are kept, because they come from older weights.
@@ -246,7 +251,7 @@ class RolloutFiles:
         return [folder for folder in self.root.glob("*") if folder.name.isdigit()]
 
 
-def _to_read(rows: Sequence[dict[str, Any]], seed: int) -> list[dict[str, Any]]:
+def _choose_examples(rows: Sequence[dict[str, Any]], seed: int) -> list[dict[str, Any]]:
     """Return the worst, the best and three random responses, each labelled by `which`."""
     scored = [row for row in rows if row["score"] is not None]
     order = sorted(scored, key=lambda row: row["score"])
@@ -258,12 +263,12 @@ def _to_read(rows: Sequence[dict[str, Any]], seed: int) -> list[dict[str, Any]]:
 # --- per-token values ---
 
 
-def split(values: np.ndarray, lengths: Iterable[int]) -> list[np.ndarray]:
+def split_by_lengths(values: np.ndarray, lengths: Iterable[int]) -> list[np.ndarray]:
     """Split `values` into consecutive parts of these lengths."""
     return np.split(values, np.cumsum(list(lengths))[:-1])
 
 
-def written(records: Sequence[TokenizedRecord]) -> list[np.ndarray]:
+def get_generated_tokens(records: Sequence[TokenizedRecord]) -> list[np.ndarray]:
     """Return the token ids that the model generated in each response, without those of tools and the environment."""
     generated = []
     for record in records:
@@ -272,14 +277,14 @@ def written(records: Sequence[TokenizedRecord]) -> list[np.ndarray]:
     return generated
 
 
-def longest_turns(record: TokenizedRecord) -> list[int]:
+def get_longest_turn_lengths(record: TokenizedRecord) -> list[int]:
     """Return the length of each response's longest turn. `max_new_tokens` limits a turn, not a conversation."""
     masks = record.loss_mask or [np.ones(len(response), dtype=bool) for response in record.responses]
     edges = [np.flatnonzero(np.diff(mask.astype(int), prepend=0, append=0)) for mask in masks]
     return [int((bounds[1::2] - bounds[::2]).max(initial=0)) for bounds in edges]
 
 
-def padded(records: Sequence[TokenizedRecord], name: str) -> Tensor:
+def pad_token_values(records: Sequence[TokenizedRecord], name: str) -> Tensor:
     """Return the per-token values `name` of all responses as a zero-padded [R, T] float64 tensor."""
     rows = [
         torch.from_numpy(np.asarray(values, dtype=np.float64))
@@ -289,7 +294,7 @@ def padded(records: Sequence[TokenizedRecord], name: str) -> Tensor:
     return torch.nn.utils.rnn.pad_sequence(rows, batch_first=True)
 
 
-def token_mask(records: Sequence[TokenizedRecord]) -> Tensor:
+def build_token_mask(records: Sequence[TokenizedRecord]) -> Tensor:
     """Return an [R, T] mask that is True for generated tokens and False for padding."""
     lengths = torch.tensor([record.loss_tokens(n) for record in records for n in range(len(record.responses))])
     return torch.arange(int(lengths.max())) < lengths.unsqueeze(1)

@@ -24,19 +24,19 @@ from preftune.language import t
 from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
 from preftune.runs.durable import failpoint
-from preftune.runs.progress import Meter, meter
+from preftune.runs.progress import ProgressMeter, meter
 from preftune.sampling.draw import Sampler
-from preftune.sampling.engine import Engine, cache_size
+from preftune.sampling.engine import LocalEngine, choose_cache_bytes
 from preftune.sampling.journal import Journal
-from preftune.sampling.samples import Dialogue, Sample
-from preftune.sampling.sampling import Sampling
-from preftune.training.environments.conversations import Conversations
+from preftune.sampling.samples import MultiTurnTrajectory, Sample
+from preftune.sampling.sampling import SamplingParams
+from preftune.training.environments.conversations import ConversationSampler
 from preftune.training.environments.environment import Environment
 from preftune.training.learner import Interrupted
 from preftune.training.online.policy_server import PolicyServer
-from preftune.training.sharding import in_one_piece, is_sharded
+from preftune.training.sharding import gather_full_model, is_sharded
 
-AT_ONCE = 256
+SAMPLING_BATCH_SIZE = 256
 """Number of responses that are sampled and written together, and so lost if the run is killed. A GPU takes four times
 as many, since a token takes hardly longer there."""
 
@@ -53,7 +53,7 @@ class RolloutRequest:
     step: int
     prompts: Sequence[int]
     n: int
-    sampling: Sampling
+    sampling: SamplingParams
     first: int = 0
 
 
@@ -75,8 +75,8 @@ class RolloutSampler:
     environment: Environment | None = None
 
     def __post_init__(self) -> None:
-        self.sampling = Sampling.of(self.config, self.config.rollout.temperature)
-        self.background = Background(self.policy)
+        self.sampling = SamplingParams.of(self.config, self.config.rollout.temperature)
+        self.background = BackgroundSampler(self.policy)
         self.server: PolicyServer | None = None
         if self.config.rollout.engine is EngineName.vllm:
             self.server = PolicyServer(self.config, self.tokenizer, self.console, self.world)
@@ -96,7 +96,7 @@ class RolloutSampler:
         examples: Sequence[Example],
         prompts: Sequence[Sequence[int]],
         n: int,
-        sampling: Sampling,
+        sampling: SamplingParams,
         step: int,
         should_stop: Callable[[], bool],
     ) -> list[list[Sample]]:
@@ -113,7 +113,7 @@ class RolloutSampler:
             samples = list(engine.generate(local_prompts, numbers, sampling, self.config.seed, should_stop=should_stop))
             if len(samples) < n * len(local_prompts):
                 raise Interrupted
-            return _by_prompt(samples, n)
+            return _group_by_prompt(samples, n)
 
         return self._in_all_processes(sample)
 
@@ -123,7 +123,7 @@ class RolloutSampler:
         A sharded policy is gathered into a full copy. It is None in processes that sample nothing.
         """
         self.background.finish()
-        policy = in_one_piece(self.policy, everywhere=self.server is None, to_sample=True)
+        policy = gather_full_model(self.policy, everywhere=self.server is None, to_sample=True)
 
         def sample_local_part() -> list[list[Sample]]:
             self.background.wait()  # an error in one process stops all
@@ -145,7 +145,7 @@ class RolloutSampler:
         """Return this process's part of the request."""
         indices = self._local_indices(request.prompts)
         prompts = [request.prompts[index] for index in indices]
-        path = self.world.own_file(request.path)
+        path = self.world.per_rank_path(request.path)
         return replace(request, path=path, prompts=prompts, first=request.first + indices.start)
 
     def _sample(
@@ -171,10 +171,10 @@ class RolloutSampler:
             **vars(sampling),
         }
         should_stop = (lambda: False) if background else self.should_stop
-        progress: AbstractContextManager[Meter | None] = nullcontext()
+        progress: AbstractContextManager[ProgressMeter | None] = nullcontext()
         if not background and self.console.is_terminal:
             progress = meter(self.console, t("rollout {rollout}", request.rollout), n * len(prompts), 0)
-        batch_size = AT_ONCE if self.world.device.type == "cpu" else 4 * AT_ONCE
+        batch_size = SAMPLING_BATCH_SIZE if self.world.device.type == "cpu" else 4 * SAMPLING_BATCH_SIZE
         per_part = max(1, batch_size // n)
         responses: list[list[Sample]] = []
         with Journal(request.path, json.loads(json.dumps(header)), replace=True) as journal, progress as bar:
@@ -183,7 +183,7 @@ class RolloutSampler:
                 kept = [journal.done.get(str(g), {}) for g in part]
                 if all(len(lines) == n for lines in kept):
                     for lines in kept:
-                        responses.append([_read_line(lines[k]) for k in range(n)])
+                        responses.append([_deserialize_sample(lines[k]) for k in range(n)])
                     continue
                 encoded = [self.encoded[prompts[g]] for g in part]
                 numbers = [range(n * (request.first + g), n * (request.first + g + 1)) for g in part]
@@ -200,8 +200,8 @@ class RolloutSampler:
                     replace(sample, prompt=start + sample.prompt, number=sample.number % n) for sample in samples
                 ]
                 for sample in samples:
-                    journal.add(_line(sample))
-                responses += _by_prompt(samples, n)
+                    journal.add(_serialize_sample(sample))
+                responses += _group_by_prompt(samples, n)
         failpoint("rollout.sampled")
         return responses
 
@@ -212,11 +212,11 @@ class RolloutSampler:
         if self.server is not None:
             engine = self.server.engine(policy, step)
         else:
-            size = cache_size(self.config.rollout.cache_gb, policy.backbone.device)
-            engine = Engine(policy, self.tokenizer.turn_ends, self.tokenizer.decode, size)
+            size = choose_cache_bytes(self.config.rollout.cache_gb, policy.backbone.device)
+            engine = LocalEngine(policy, self.tokenizer.turn_ends, self.tokenizer.decode, size)
         if self.environment is None:
             return engine
-        return Conversations(engine, self.tokenizer, self.environment, examples, self.config.max_length)
+        return ConversationSampler(engine, self.tokenizer, self.environment, examples, self.config.max_length)
 
     def close(self) -> None:
         """Stop the vLLM server, if there is one."""
@@ -224,7 +224,7 @@ class RolloutSampler:
             self.server.close()
 
 
-class Background:
+class BackgroundSampler:
     """Asynchronous rollouts: samples the next one in a thread, with a copy of the policy, while this one trains."""
 
     def __init__(self, policy: LanguageModel) -> None:
@@ -243,7 +243,7 @@ class Background:
     @torch.no_grad()
     def _copy_weights(self) -> None:
         if is_sharded(self.policy):
-            self.copy = in_one_piece(self.policy, everywhere=True, to_sample=True)
+            self.copy = gather_full_model(self.policy, everywhere=True, to_sample=True)
             return
         if self.copy is None:
             model = copy.deepcopy(self.policy.hf)
@@ -275,13 +275,13 @@ class Background:
             raise error
 
 
-def _by_prompt(samples: Sequence[Sample], n: int) -> list[list[Sample]]:
+def _group_by_prompt(samples: Sequence[Sample], n: int) -> list[list[Sample]]:
     """Group the samples into the `n` responses to each prompt, in order."""
     ordered = sorted(samples, key=lambda sample: (sample.prompt, sample.number))
     return [ordered[start : start + n] for start in range(0, len(ordered), n)]
 
 
-def _line(sample: Sample) -> dict[str, Any]:
+def _serialize_sample(sample: Sample) -> dict[str, Any]:
     """Serialize a sample for the journal. Log-probabilities are float64 bytes: digits take ten times as long."""
     arrays = {"logp": _encode_floats(sample.logp), "drawn_logp": _encode_floats(sample.drawn_logp)}
     line = vars(sample) | arrays | {"prompt": str(sample.prompt), "ids": [*sample.ids]}
@@ -290,13 +290,13 @@ def _line(sample: Sample) -> dict[str, Any]:
     return line
 
 
-def _read_line(line: Mapping[str, Any]) -> Sample:
+def _deserialize_sample(line: Mapping[str, Any]) -> Sample:
     """Deserialize a journal line. Earlier releases wrote lists of numbers, and once `drawn` for `drawn_logp`."""
     logp = _decode_floats(line["logp"])
     drawn_logp = _decode_floats(line["drawn_logp"] if "drawn_logp" in line else line["drawn"])
     dialogue = None
     if line.get("dialogue"):
-        dialogue = Dialogue(**line["dialogue"])
+        dialogue = MultiTurnTrajectory(**line["dialogue"])
     ids = tuple(line["ids"])
     return Sample(
         int(line["prompt"]), line["number"], ids, line["finish"], logp, drawn_logp, line["text_end"], dialogue

@@ -22,35 +22,35 @@ from torch import Tensor
 from preftune.config.online import OnlineConfig
 from preftune.data.packing.batch import Batch
 from preftune.data.packing.chat import ChatTokenizer
-from preftune.data.packing.images import images_of
-from preftune.data.packing.order import Cursor
+from preftune.data.packing.images import get_prompt_images
+from preftune.data.packing.order import DataCursor
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.judges.functions import DIALOGUE, TrainerState
-from preftune.language import listed, t, to_json
+from preftune.language import listed, message_to_json, t
 from preftune.methods import PolicyGradient
 from preftune.methods.advantages import RolloutTensors
 from preftune.models.save import save_model
 from preftune.runs import checkpoint
 from preftune.runs.callbacks import Moment
 from preftune.runs.directory import ALARM_FILE, CHECKPOINTS, FINAL
-from preftune.runs.durable import explained, failpoint, replace_file
+from preftune.runs.durable import explain_io_errors, failpoint, write_atomically
 from preftune.runs.job import Job
-from preftune.sampling.samples import as_tree
+from preftune.sampling.samples import samples_to_record
 from preftune.training.environments.environment import Environment
-from preftune.training.learner import Interrupted, Step
+from preftune.training.learner import Interrupted, StepResult
 from preftune.training.online import monitor
-from preftune.training.online.evaluate import evaluate
-from preftune.training.online.judge import Greedy, Judges, Scorer, scores_of
+from preftune.training.online.evaluate import evaluate_policy
+from preftune.training.online.judge import GreedyBaseline, JudgeSet, RolloutScorer, get_score_array
 from preftune.training.online.learner import OnlineLearner
-from preftune.training.online.phase import Draw, Phase, PromptOrder
-from preftune.training.online.rollout import Rollout, RolloutFiles, longest_turns, with_token_values
+from preftune.training.online.phase import OnlineState, PromptOrder, RolloutCollector
+from preftune.training.online.rollout import Rollout, RolloutFiles, get_longest_turn_lengths, with_token_values
 from preftune.training.online.sampler import RolloutRequest, RolloutSampler
 from preftune.training.reference import MovingReference
-from preftune.training.sharding import in_one_piece
+from preftune.training.sharding import gather_full_model
 
-CRITIC = "critic"
+CRITIC_FOLDER = "critic"
 """The folder next to `final` that holds the critic (value model), saved as a classifier with one label."""
 
 
@@ -63,17 +63,17 @@ class OnlineSteps:
     policy_gradient: PolicyGradient
     learner: OnlineLearner
     tokenizer: ChatTokenizer
-    judges: Judges
+    judges: JudgeSet
     prompts: Sequence[Example]
     held_out: Sequence[Example]
     environment: Environment | None = None
     sampler_type: type[RolloutSampler] = RolloutSampler
 
-    def steps(self, done: int) -> Iterator[tuple[int, Step]]:
+    def steps(self, done: int) -> Iterator[tuple[int, StepResult]]:
         """Alternate between collecting a rollout with the current policy and training on it, until prompts run out."""
         # This can lower `began` in an extended run that had skipped steps at its original end.
         self.phase.began = done - self.phase.made
-        self.files.drop_after(self.phase.rollout, asynchronous=self.config.rollout.asynchronous)
+        self.files.delete_after(self.phase.rollout, asynchronous=self.config.rollout.asynchronous)
         with _judge_errors_interrupt():
             while done < self.total and self.phase.cursor.epoch < self.config.epochs:
                 self._delete_unneeded_rollouts()
@@ -97,8 +97,8 @@ class OnlineSteps:
         """Sample responses to the next prompts, score them, and compute per-token advantages."""
         phase = self.phase
         settings = self.config.method
-        collector = Draw(self.order, phase.cursor)
-        clock = Clock()
+        collector = RolloutCollector(self.order, phase.cursor)
+        clock = PhaseTimer()
         epoch = phase.cursor.epoch + phase.cursor.taken / len(self.prompts)
         self.scorer.begin(TrainerState(phase.began, self.total, epoch))
         while prompts := collector.next_prompts():
@@ -117,11 +117,11 @@ class OnlineSteps:
             records = self._with_logprobs([group.record for group in collector.judged])
             tensors, metrics = self.scorer.tensors(records, greedy, phase.coefficients, phase.seen)
             advantages, returns = self.policy_gradient.advantages(tensors, settings, phase.coefficients["kl"])
-            compare_sampler = settings.old_logprobs != "rollout" and not self.sampler.sampling.differs
-            metrics |= monitor.of_rollout(records, tensors, returns, compare_sampler=compare_sampler)
+            compare_sampler = settings.old_logprobs != "rollout" and not self.sampler.sampling.changes_distribution
+            metrics |= monitor.compute_rollout_metrics(records, tensors, returns, compare_sampler=compare_sampler)
             records = self._with_advantages(records, tensors, advantages, returns)
         metas = [response.meta for example in examples for response in example.responses]
-        metrics |= monitor.conversations([meta[DIALOGUE] for meta in metas if DIALOGUE in meta])
+        metrics |= monitor.compute_conversation_metrics([meta[DIALOGUE] for meta in metas if DIALOGUE in meta])
         self.files.show(phase.rollout, collector.judged, self.config.keep_responses)
         records = [replace(record, images=None) for record in records]  # as in a rollout that is loaded from disk
         metrics = self.scorer.logged() | metrics | gold | collector.metrics(clock.seconds)
@@ -149,14 +149,14 @@ class OnlineSteps:
             world,
             self.environment,
         )
-        self.scorer = Scorer(self.config, self.tokenizer, self.judges, should_stop, world)
-        self.phase = Phase(coefficients=dict(self.learner.coefficients), moved=False, scores_differed=False)
+        self.scorer = RolloutScorer(self.config, self.tokenizer, self.judges, should_stop, world)
+        self.phase = OnlineState(coefficients=dict(self.learner.coefficients), moved=False, scores_differed=False)
 
     def _with_images(self, rollout: Rollout) -> Rollout:
         """Return the rollout with its prompts' images attached."""
         images_by_id = {}
         for example, ids in zip(self.prompts, self.sampler.encoded, strict=True):
-            if images := images_of(ids):
+            if images := get_prompt_images(ids):
                 images_by_id[example.id] = images
         if not images_by_id:
             return rollout
@@ -169,7 +169,7 @@ class OnlineSteps:
             path, self.phase.rollout, self.phase.drawn, prompts, self.config.rollout.n, self.sampler.sampling, first
         )
 
-    def _greedy(self, prompts: Sequence[int], clock: Clock) -> Greedy:
+    def _greedy(self, prompts: Sequence[int], clock: PhaseTimer) -> GreedyBaseline:
         """Sample and score the greedy response to each prompt, which is ReMax's baseline."""
         folder = self.files.folder(self.phase.rollout)
         sampling = replace(self.sampler.sampling, temperature=0.0)
@@ -183,8 +183,8 @@ class OnlineSteps:
             ]
             scored = self.scorer.ask(folder / "scores-greedy.jsonl", examples, self.judges.judge)
         finished = torch.tensor([[responses[0].finish == "stop"] for responses in samples])
-        lengths = torch.tensor([longest_turns(as_tree((), responses)) for responses in samples])
-        return torch.from_numpy(np.stack([scores_of(example) for example in scored])), finished, lengths
+        lengths = torch.tensor([get_longest_turn_lengths(samples_to_record((), responses)) for responses in samples])
+        return torch.from_numpy(np.stack([get_score_array(example) for example in scored])), finished, lengths
 
     def _with_logprobs(self, records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
         """Add the old policy's and the reference's log-probabilities and the critic's values, where needed."""
@@ -195,7 +195,7 @@ class OnlineSteps:
         groups = self.order.step_groups(len(records), self.phase.rollout)
         kl_in_reward = self.policy_gradient.kl_in_reward(settings) and self.phase.coefficients["kl"] > 0
         # With truncated sampling, the sampler's log-probabilities are those of another distribution.
-        truncated = self.sampler.sampling.differs and reference is not None
+        truncated = self.sampler.sampling.changes_distribution and reference is not None
         recompute = mode == "recomputed" or (mode == "auto" and (len(groups) > 1 or kl_in_reward or truncated))
         actor = learner.actor.eval()
 
@@ -229,9 +229,9 @@ class OnlineSteps:
         """Add advantages, returns and weights to the records, and drop what no step reads."""
         settings = self.config.method
         drop = ["segment_rewards"]
-        if settings.old_logprobs == "auto" and self.order.steps_of(len(records)) == 1:
+        if settings.old_logprobs == "auto" and self.order.count_steps(len(records)) == 1:
             drop.append("old_logprobs")  # the step computes them itself
-        if self.sampler.sampling.differs and settings.importance_cap is None:
+        if self.sampler.sampling.changes_distribution and settings.importance_cap is None:
             drop.append("sampler_logprobs")
         records = with_token_values(records, drop, advantages=advantages, returns=returns)
         scores = tensors.scores.numpy()
@@ -241,7 +241,7 @@ class OnlineSteps:
     def _run_rollout_callbacks(self, rollout: Rollout) -> None:
         """Call the `after_rollout` callbacks. Their metrics are logged with the rollout's first step."""
         job = self.job
-        if not job.callbacks.wants("after_rollout"):
+        if not job.callbacks.has_hook("after_rollout"):
             return
         prompts = {example.id: example for example in self.prompts}
         rows = [
@@ -271,7 +271,7 @@ class OnlineSteps:
             request = self._request(folder / "samples.jsonl", prompts)
             self.sampler.sample_next(replace(request, rollout=phase.rollout + 1, step=phase.began))
 
-    def _after_step(self, step: Step, rollout: Rollout, steps: int) -> int:
+    def _after_step(self, step: StepResult, rollout: Rollout, steps: int) -> int:
         """Count the step, move to the next rollout after the last of its `steps`, and return the step count."""
         phase = self.phase
         target_kl = self.config.method.target_kl
@@ -280,7 +280,7 @@ class OnlineSteps:
         if phase.made == 0:
             step.metrics.update(rollout.metrics)
             self._print_rollout(step.metrics)
-            if phase.rollout == 1 and (warning := monitor.weak_penalty(self.config.method, step.metrics)):
+            if phase.rollout == 1 and (warning := monitor.warn_if_penalty_weak(self.config.method, step.metrics)):
                 self.job.console.print(warning, style="yellow", soft_wrap=True, markup=False)
             if warning := monitor.warn_if_all_masked(self.config.method, step.metrics):
                 self.job.console.print(warning, style="yellow", soft_wrap=True, markup=False)
@@ -295,8 +295,8 @@ class OnlineSteps:
         responses = sum(len(record.responses) for record in rollout.records)
         if phase.next_rollout(self.config, rollout.metrics, step, responses, done):
             if self.job.world.first:
-                content = {"rollout": number, "step": done, "said": to_json(phase.alarm or "")}
-                replace_file(self.job.output / ALARM_FILE, json.dumps(content).encode())
+                content = {"rollout": number, "step": done, "said": message_to_json(phase.alarm or "")}
+                write_atomically(self.job.output / ALARM_FILE, json.dumps(content).encode())
             line = t("[bold yellow]Alarm after rollout {rollout}: {reason}.[/bold yellow]", number, phase.alarm)
             self.job.console.print(line, soft_wrap=True)
         self.learner.coefficients = dict(phase.coefficients)
@@ -360,7 +360,7 @@ class OnlineSteps:
 
     def restore(self, state: dict[str, Any]) -> None:
         """Load a state that `state` returned."""
-        self.phase = Phase(**{**state, "seen": tuple(state["seen"]), "cursor": Cursor(**state["cursor"])})
+        self.phase = OnlineState(**{**state, "seen": tuple(state["seen"]), "cursor": DataCursor(**state["cursor"])})
         self.learner.coefficients = dict(self.phase.coefficients)
 
     def evaluate(self, done: int) -> dict[str, float | None]:
@@ -369,7 +369,7 @@ class OnlineSteps:
             return {}
         with _judge_errors_interrupt():
             should_stop = partial(self.job.should_stop, "evaluation")
-            metrics = evaluate(
+            metrics = evaluate_policy(
                 self.learner, self.sampler, self.scorer, self.held_out, done, should_stop, self.more_metrics
             )
         judges = ("score",) if self.judges.gold is None else ("score", "gold")
@@ -382,16 +382,16 @@ class OnlineSteps:
 
     def save_model(self, output: Path) -> None:
         """Write the policy and, if there is one, the critic."""
-        actor = in_one_piece(self.learner.actor)
+        actor = gather_full_model(self.learner.actor)
         if actor is None:
             return
-        with explained("writing the final model", output / FINAL):
+        with explain_io_errors("writing the final model", output / FINAL):
             save_model(actor, self.tokenizer, output / FINAL)
         failpoint("final.between")
         critic = actor.as_classifier()
         if critic is not None:
-            with explained("writing the critic", output / CRITIC):
-                save_model(critic.eval(), self.tokenizer, output / CRITIC)
+            with explain_io_errors("writing the critic", output / CRITIC_FOLDER):
+                save_model(critic.eval(), self.tokenizer, output / CRITIC_FOLDER)
 
     def __enter__(self) -> Self:
         return self
@@ -411,7 +411,7 @@ def _judge_errors_interrupt() -> Iterator[None]:
         raise Interrupted(error) from error
 
 
-class Clock:
+class PhaseTimer:
     """Accumulates the seconds spent in each phase of a rollout."""
 
     def __init__(self) -> None:

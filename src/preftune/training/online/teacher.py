@@ -19,29 +19,29 @@ from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Message
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.methods.distillation import BETTER, SYSTEM, TeacherConfig
+from preftune.methods.distillation import SEES_BETTER_ANSWER, SEES_SYSTEM, TeacherConfig
 from preftune.models import load
-from preftune.models.comparison import Predictions, picked, top_tokens
+from preftune.models.comparison import Predictions, compute_target_logprobs, find_top_tokens
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.runs.distributed import Processes
-from preftune.sampling.agreement import PROBE
-from preftune.sampling.service import Service
+from preftune.sampling.agreement import PROBE_TEXT
+from preftune.sampling.service import VllmClient
 from preftune.text import read_text
 from preftune.training.learner import Interrupted
 from preftune.training.online.learner import OnlineLearner
 from preftune.training.reference import LiveReference, MovingReference
-from preftune.training.sharding import open_everywhere
+from preftune.training.sharding import load_distributed_model
 
-NOTES = {
+HINT_TEMPLATES = {
     "comment": "A reader said of an earlier answer: {comment}",
     "correction": "This answer was corrected by a person: {correction}",
     "reference_answer": "The right answer is: {reference_answer}",
-    BETTER: "This is a good answer: {better_answer}",
+    SEES_BETTER_ANSWER: "This is a good answer: {better_answer}",
 }
 """Templates for the teacher's hints. Any other column is rendered as its name followed by its value."""
-OTHER_VOCABULARY = "the teacher has another vocabulary than the student, so their tokens cannot be compared"
-PRESUMED = re.compile(
+VOCABULARY_MISMATCH = "the teacher has another vocabulary than the student, so their tokens cannot be compared"
+HINT_LEAK_PATTERN = re.compile(
     r"\b(as|like) you (said|say|asked|mentioned|noted|pointed out|commented|corrected|suggested)\b"
     r"|\byour (earlier |previous |last )?(comment|correction|feedback|note|remark|instructions?|guidelines?)\b"
     r"|\b(the|a|this|that) (comment|correction|feedback|note|reader|guidelines?|reference answer|earlier answer)\b"
@@ -53,14 +53,14 @@ PRESUMED = re.compile(
 
 
 @dataclass(frozen=True)
-class Sight:
+class TeacherContext:
     """The privileged context that the teacher reads and the student does not."""
 
     config: TeacherConfig
     guideline: str | None
 
     @classmethod
-    def of(cls, config: TeacherConfig) -> Sight:
+    def of(cls, config: TeacherConfig) -> TeacherContext:
         """Create it from the config. The guideline is `config.system` itself, or the text of the file that it names."""
         text = config.system
         if text is not None and text.endswith((".txt", ".md")) and "\n" not in text:
@@ -70,31 +70,31 @@ class Sight:
     @property
     def has_system_turn(self) -> bool:
         """Whether the teacher has its own system prompt."""
-        return bool(self.guideline) or SYSTEM in self.config.sees
+        return bool(self.guideline) or SEES_SYSTEM in self.config.sees
 
-    def left_to_student(self, example: Example) -> Example:
+    def student_view(self, example: Example) -> Example:
         """Return the record as the student sees it: system turns that only the teacher reads move to its `meta`."""
-        if SYSTEM not in self.config.sees or isinstance(example.prompt, str):
+        if SEES_SYSTEM not in self.config.sees or isinstance(example.prompt, str):
             return example
         texts = [turn.content for turn in example.prompt if turn.role == "system"]
         if not texts:
             return example
         turns = tuple(turn for turn in example.prompt if turn.role != "system")
-        return replace(example, prompt=turns, meta={**example.meta, SYSTEM: "\n\n".join(texts)})
+        return replace(example, prompt=turns, meta={**example.meta, SEES_SYSTEM: "\n\n".join(texts)})
 
     def note(self, example: Example, better: str | None = None) -> str | None:
         """Return the hint that follows the question, or None if the record lacks its values."""
         values = {}
         for name in self.config.notes:
-            if value := seen(example, name, better):
+            if value := get_column_text(example, name, better):
                 values[name] = value
         if not values:
             return None
         if self.config.note is not None:
             if len(values) == len(self.config.notes):
-                return _filled(self.config.note, values)
+                return _fill_template(self.config.note, values)
             return None
-        return "\n".join(_filled(NOTES.get(name, f"{name}: {{{name}}}"), values) for name in values)
+        return "\n".join(_fill_template(HINT_TEMPLATES.get(name, f"{name}: {{{name}}}"), values) for name in values)
 
     def prompt(
         self, example: Example, tokenizer: ChatTokenizer, better: str | None = None
@@ -102,8 +102,8 @@ class Sight:
         """Return the teacher's prompt, or None if the record has none of the context that it should see."""
         note = self.note(example, better)
         guideline = self.guideline
-        if not guideline and SYSTEM in self.config.sees:
-            guideline = seen(example, SYSTEM)
+        if not guideline and SEES_SYSTEM in self.config.sees:
+            guideline = get_column_text(example, SEES_SYSTEM)
         if (self.config.sees or self.guideline) and not (note or guideline):
             return None
         turns = tokenizer.as_turns(example.prompt)
@@ -131,9 +131,9 @@ class Sight:
         return ids
 
 
-def seen(example: Example, name: str, better: str | None = None) -> str | None:
+def get_column_text(example: Example, name: str, better: str | None = None) -> str | None:
     """Return the text of the record's column `name`, or None if it is missing or blank."""
-    if name == BETTER:
+    if name == SEES_BETTER_ANSWER:
         return better
     value = example.reference_answer if name == "reference_answer" else example.meta.get(name)
     if isinstance(value, list | tuple):
@@ -143,7 +143,7 @@ def seen(example: Example, name: str, better: str | None = None) -> str | None:
     return str(value).strip() or None
 
 
-def _filled(sentence: str, values: Mapping[str, str]) -> str:
+def _fill_template(sentence: str, values: Mapping[str, str]) -> str:
     """Fill in the template's placeholders in a single pass, since a value may itself contain braces."""
     return re.sub(r"\{(\w+)\}", lambda match: values.get(match[1], match[0]), sentence)
 
@@ -175,7 +175,7 @@ class LocalTeacher:
             def open_frozen(device: torch.device) -> LanguageModel:
                 return open_policy(source, compute=compute, device=device, frozen=True)
 
-            reference = LiveReference(open_everywhere(open_frozen, learner.world, "none"))
+            reference = LiveReference(load_distributed_model(open_frozen, learner.world, "none"))
         assert isinstance(reference, LiveReference | MovingReference)
         self.reference = reference
         self.learner = learner
@@ -190,10 +190,10 @@ class LocalTeacher:
 
         def measure(batch: Batch) -> dict[str, Tensor]:
             predicted = self.predictions(batch)
-            values = {"teacher_logprobs": picked(predicted, batch.targets, vocabulary)}
+            values = {"teacher_logprobs": compute_target_logprobs(predicted, batch.targets, vocabulary)}
             if not k:
                 return values
-            top = top_tokens(predicted, k, vocabulary)
+            top = find_top_tokens(predicted, k, vocabulary)
             return {**values, "teacher_ids": top.ids, "teacher_top": top.logprobs}
 
         return self.learner.measured(
@@ -206,7 +206,7 @@ class ServedTeacher:
     """A teacher on a running vLLM server. It receives the student's token ids."""
 
     tokenizer: ChatTokenizer
-    service: Service
+    service: VllmClient
     world: Processes
     should_stop: Callable[[], bool] = field(default=lambda: False)
 
@@ -218,14 +218,14 @@ class ServedTeacher:
     def require_same_tokens(self) -> None:
         """Raise UserError unless the server responds and tokenizes text as the student does."""
         self.service.ready()
-        ours = self.tokenizer.encode_text(PROBE)
-        theirs = self.service.tokens_of(PROBE)
+        ours = self.tokenizer.encode_text(PROBE_TEXT)
+        theirs = self.service.tokenize(PROBE_TEXT)
         if ours[-len(theirs) :] != theirs:
             raise UserError(
-                OTHER_VOCABULARY, where=self.service.where, fix="Serve a model of the same family as the student."
+                VOCABULARY_MISMATCH, where=self.service.where, fix="Serve a model of the same family as the student."
             )
-        exchange = [{"role": "user", "content": PROBE}, {"role": "assistant", "content": PROBE}]
-        if self.tokenizer.has_template and self.tokenizer.turn_end not in self.service.tokens_of(exchange):
+        exchange = [{"role": "user", "content": PROBE_TEXT}, {"role": "assistant", "content": PROBE_TEXT}]
+        if self.tokenizer.has_template and self.tokenizer.turn_end not in self.service.tokenize(exchange):
             what = (
                 "the teacher ends its turns with another token than the student, "
                 "so it would find the end of every answer unlikely"
@@ -238,7 +238,7 @@ class ServedTeacher:
 
     def require_top(self, k: int) -> None:
         """Raise UserError unless the server returns the top `k` log-probabilities. vLLM's default limit is 20."""
-        first, second, *_ = self.tokenizer.encode_text(PROBE)
+        first, second, *_ = self.tokenizer.encode_text(PROBE_TEXT)
         try:
             self.service.top([first], [second], k)
         except UserError as error:

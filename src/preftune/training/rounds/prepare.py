@@ -14,22 +14,27 @@ from preftune.data.held_out import read_splits
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.judge import Opened, ask, check_records, inputs, open_judge
+from preftune.judges.judge import LoadedJudge, call_judge, check_records, get_judge_input_hashes, open_judge
 from preftune.language import listed, t
 from preftune.methods import Method
 from preftune.methods.rounds import RoundsConfig
 from preftune.models import load
 from preftune.models.open import open_policy
 from preftune.runs.begun import ResumeState
-from preftune.runs.card import write_card
+from preftune.runs.card import write_model_card
 from preftune.runs.device import compute_dtype
 from preftune.runs.directory import CHANGE_FILE, FINAL
 from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
-from preftune.training.check import Line, prompt_as_read
+from preftune.training.check import CheckResult, render_prompt
 from preftune.training.prepared import PreparedRun
-from preftune.training.rounds.rounds import Rounds, training_config
-from preftune.training.setup import find_model, other_inputs, usable_prompts, window_of
+from preftune.training.rounds.rounds import RoundsLoop, make_round_config
+from preftune.training.setup import (
+    get_context_window,
+    hash_reference_and_template,
+    locate_model_and_tokenizer,
+    select_usable_prompts,
+)
 
 
 class RoundsRun(PreparedRun):
@@ -43,34 +48,38 @@ class RoundsRun(PreparedRun):
         self.config = config
         self.device = world.device
         splits = read_splits(config, prompts=True, every_row=config.every_row, reads=config.reads, resume=resume)
-        training_config(config, config.model, Path("selected.jsonl"), Path(config.output))
-        self.source, self.tokenizer = find_model(config, resume)
-        self.prompts, self.held_out, notices = usable_prompts(splits, self.tokenizer, config)
+        make_round_config(config, config.model, Path("selected.jsonl"), Path(config.output))
+        self.source, self.tokenizer = locate_model_and_tokenizer(config, resume)
+        self.prompts, self.held_out, notices = select_usable_prompts(splits, self.tokenizer, config)
         if self.tokenizer.keeps_plain_prompts and not resume.has_legacy_rules:
             # Make it explicit: a round could not always infer it from the selected responses alone.
             data = config.data.model_copy(update={"template": "none"})
             self.config = config = config.model_copy(update={"data": data})
-        require_room(
+        require_room_for_response(
             [*self.prompts, *self.held_out],
             self.tokenizer,
             config.max_length,
-            window_of(self.source, config.rollout.engine),
+            get_context_window(self.source, config.rollout.engine),
         )
         self.compute = compute_dtype(config.precision, world.device)
-        self.judge = working_judge(config, self.compute, world.device, [*self.prompts, *self.held_out])
+        self.judge = open_and_test_judge(config, self.compute, world.device, [*self.prompts, *self.held_out])
         self.notices = [*notices, *self.judge.notices]
-        self.example = prompt_as_read(self.tokenizer, self.prompts[0])
+        self.example = render_prompt(self.tokenizer, self.prompts[0])
         self.learns_from = splits.train.examples
-        self.hashes = splits.hashes | other_inputs(config) | inputs(self.judge.facts, "judge")
+        self.hashes = (
+            splits.hashes | hash_reference_and_template(config) | get_judge_input_hashes(self.judge.facts, "judge")
+        )
         self.read_as = splits.read_as
-        self.model_hash = load.fingerprint(self.source)
+        self.model_hash = load.hash_model_files(self.source)
 
-    def check(self) -> Iterator[Line]:
+    def check(self) -> Iterator[CheckResult]:
         """Yield the results of the validation so far, and check that the model loads."""
-        yield Line("prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out)))
-        yield Line("judge", True, "answers for a response to the first prompt")
+        yield CheckResult(
+            "prompts", True, t("{n} to train on, {held_out} held out", len(self.prompts), len(self.held_out))
+        )
+        yield CheckResult("judge", True, "answers for a response to the first prompt")
         policy = open_policy(self.source, compute=self.compute, device=self.device)
-        yield Line(
+        yield CheckResult(
             "packed = padded", True, listed(policy.backbone.notices, " ") or "hidden states of both layouts agree"
         )
 
@@ -83,7 +92,7 @@ class RoundsRun(PreparedRun):
         dtype = str(self.compute).removeprefix("torch.")
         say(t(line, t(self.method.title), self.source.name, config.rounds, *counts, dtype, self.device.type))
         job.stop.patient = True
-        rounds = Rounds(job, config, self.prompts, self.held_out, self.judge, self.compute)
+        rounds = RoundsLoop(job, config, self.prompts, self.held_out, self.judge, self.compute)
         try:
             gain = rounds.run()
         finally:
@@ -97,7 +106,7 @@ class RoundsRun(PreparedRun):
             else:
                 last.replace(final)
         if job.directory is not None:
-            write_card(job.directory)
+            write_model_card(job.directory)
         if gain:
             rounds.write(job.output / CHANGE_FILE, gain)
             line = (
@@ -108,7 +117,9 @@ class RoundsRun(PreparedRun):
         say(t("Done: {output}/final is a plain Hugging Face model.", config.output))
 
 
-def require_room(prompts: Sequence[Example], tokenizer: ChatTokenizer, max_length: int, window: float) -> None:
+def require_room_for_response(
+    prompts: Sequence[Example], tokenizer: ChatTokenizer, max_length: int, window: float
+) -> None:
     """Raise UserError if a prompt leaves no room for a response, in `max_length` or in the model's `window`."""
     for example in prompts:
         tokens = len(tokenizer.encode_prompt(example.prompt, example.tools))
@@ -120,12 +131,12 @@ def require_room(prompts: Sequence[Example], tokenizer: ChatTokenizer, max_lengt
             raise UserError(what, where=example.where, fix="Raise it, or leave the prompt out.")
 
 
-def working_judge(
+def open_and_test_judge(
     config: RoundsConfig, compute: torch.dtype, device: torch.device, prompts: Sequence[Example]
-) -> Opened:
+) -> LoadedJudge:
     """Open the judge, have it validate all `prompts`, and score a trial response to the first."""
     sizes = {"max_length": config.max_length, "tokens_per_microbatch": config.tokens_per_microbatch}
     judge = open_judge(config.judge, compute=compute, device=device, **sizes, any_length=True)
     check_records(judge.judge, prompts)
-    ask(judge.judge, [replace(prompts[0], responses=(Response("I do not know."),))])
+    call_judge(judge.judge, [replace(prompts[0], responses=(Response("I do not know."),))])
     return judge

@@ -20,62 +20,62 @@ from typing import Any
 import numpy as np
 import torch
 
-from preftune.config.file import load as load_config
+from preftune.config.file import load_config
 from preftune.config.rollout import EngineName
 from preftune.config.run import RunConfig
 from preftune.data import formats
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.judges.judge import Opened, header, score, without_score
-from preftune.judges.selection import best_of_n_curve, with_scores
+from preftune.judges.judge import LoadedJudge, build_score_journal_header, count_unscored, score_records
+from preftune.judges.selection import best_of_n_curve, drop_unscored
 from preftune.language import t
-from preftune.methods import find
-from preftune.methods.rounds import RoundsConfig, judged
+from preftune.methods import find_method
+from preftune.methods.rounds import RoundsConfig, get_raw_score
 from preftune.models import load
 from preftune.runs.directory import CHECKPOINTS, FINAL
-from preftune.runs.durable import failpoint, replace_file
+from preftune.runs.durable import failpoint, write_atomically
 from preftune.runs.job import Job
-from preftune.runs.metrics import Kind, read_metrics
+from preftune.runs.metrics import RowKind, read_metrics
 from preftune.runs.progress import peak_memory
 from preftune.sampling.draw import sample_to_file
-from preftune.sampling.journal import partial as partial_file
+from preftune.sampling.journal import open_partial_journal as partial_file
 from preftune.sampling.journal import work_through
-from preftune.sampling.responder import Responder
-from preftune.sampling.sampling import Sampling
-from preftune.training.prepared import train
+from preftune.sampling.responder import GenerationBackend
+from preftune.sampling.sampling import SamplingParams
+from preftune.training.prepared import train_run
 from preftune.training.responses import write_responses
 from preftune.training.rounds.scores import (
-    change,
-    divergence,
-    evaluated,
-    log_ratios,
-    merged,
-    penalised,
-    score_words,
-    scores_of,
-    sentence,
+    apply_kl_penalty,
+    compute_evaluation_metrics,
+    compute_log_ratios,
+    compute_mean_divergence,
+    compute_score_change,
+    describe_evaluation,
+    describe_selection,
+    get_judge_scores,
+    merge_records_by_id,
 )
 
-FACTS = "facts.json"
+ROUND_METRICS_FILE = "facts.json"
 """Metrics of a finished round or evaluation."""
-PENALISED = "penalised.jsonl"
+PENALISED_FILE = "penalised.jsonl"
 """Records with the KL-penalized scores that select responses, if there is a penalty."""
 
 
 @dataclass
-class Rounds:
+class RoundsLoop:
     """Runs the rounds of an iterated method."""
 
     job: Job
     config: RoundsConfig
     prompts: Sequence[Example]
     held_out: Sequence[Example]
-    judge: Opened
+    judge: LoadedJudge
     compute: torch.dtype
 
     def __post_init__(self) -> None:
         self.world = self.job.world
-        self._responder: Responder | None = None
+        self._responder: GenerationBackend | None = None
         self._agreement: dict[str, float] = {}
 
     def run(self) -> dict[str, Any]:
@@ -91,13 +91,14 @@ class Rounds:
                 evaluations.append(metrics["scores"])
                 self._log(number, "eval", metrics)
                 self.job.console.print(
-                    t("Held out, after {number} rounds: {figures}", number, score_words(metrics)), soft_wrap=True
+                    t("Held out, after {number} rounds: {figures}", number, describe_evaluation(metrics)),
+                    soft_wrap=True,
                 )
         self._compare_server()
         self._write_responses()
         if not evaluations:
             return {}
-        return change(evaluations[0], evaluations[-1])
+        return compute_score_change(evaluations[0], evaluations[-1])
 
     def _write_responses(self) -> None:
         """Save the first and the last model's responses to some held-out prompts, for the report."""
@@ -131,8 +132,8 @@ class Rounds:
         folder = self.folder("rounds", number)
         config = self.config
         console = self.job.console
-        if self.world.share((folder / FACTS).exists()):
-            return _read(folder / FACTS)
+        if self.world.share((folder / ROUND_METRICS_FILE).exists()):
+            return _read_round_metrics(folder / ROUND_METRICS_FILE)
         start = time.monotonic()
         prompts = self._prompts(number)
         title = t("Round {number} of {rounds}", number, config.rounds)
@@ -144,13 +145,13 @@ class Rounds:
         sampled = self._sample(
             folder / "samples.jsonl", number - 1, prompts, config.rollout.n, self._sampling(number), seed
         )
-        scored = self._penalise(folder / PENALISED, self._score(folder / "scored.jsonl", sampled), number)
+        scored = self._penalise(folder / PENALISED_FILE, self._score(folder / "scored.jsonl", sampled), number)
         metrics = self._select(folder / "selected.jsonl", scored, number)
-        console.print(f"{title}: {sentence(metrics)}", soft_wrap=True)
+        console.print(f"{title}: {describe_selection(metrics)}", soft_wrap=True)
         metrics |= self._train(folder, number)
         metrics |= {"seconds": round(time.monotonic() - start, 3), "peak_memory": peak_memory()}
         failpoint("round.trained")
-        self.write(folder / FACTS, metrics)
+        self.write(folder / ROUND_METRICS_FILE, metrics)
         failpoint("round.written")
         if self.world.first:
             shutil.rmtree(folder / "train" / CHECKPOINTS, ignore_errors=True)
@@ -163,28 +164,28 @@ class Rounds:
         """Sample and score responses to the held-out prompts with the model after `number` rounds."""
         folder = self.folder("evaluation", number)
         rollout = self.config.rollout
-        if self.world.share((folder / FACTS).exists()):
-            return _read(folder / FACTS)
+        if self.world.share((folder / ROUND_METRICS_FILE).exists()):
+            return _read_round_metrics(folder / ROUND_METRICS_FILE)
         start = time.monotonic()
         sampling = replace(self._sampling(number), temperature=rollout.eval_temperature)
         sampled = self._sample(
             folder / "samples.jsonl", number, self.held_out, rollout.eval_n, sampling, self.config.seed
         )
-        metrics = evaluated(self._score(folder / "scored.jsonl", sampled))
+        metrics = compute_evaluation_metrics(self._score(folder / "scored.jsonl", sampled))
         metrics |= {"seconds": round(time.monotonic() - start, 3), "peak_memory": peak_memory()}
-        self.write(folder / FACTS, metrics)
+        self.write(folder / ROUND_METRICS_FILE, metrics)
         return metrics
 
     def _sample(
-        self, output: Path, rounds: int, examples: Sequence[Example], n: int, sampling: Sampling, seed: int
+        self, output: Path, rounds: int, examples: Sequence[Example], n: int, sampling: SamplingParams, seed: int
     ) -> list[Example]:
         """Sample responses from the model after `rounds` rounds, and return them as records."""
         if self.world.share(output.exists()):
             return list(formats.read(output).examples)
         model = self._model(rounds)
-        source = load.locate(model)
+        source = load.locate_model(model)
         uses_vllm = self.config.rollout.engine is EngineName.vllm
-        fingerprint = {"model": load.fingerprint(source), "precision": str(self.compute)}
+        fingerprint = {"model": load.hash_model_files(source), "precision": str(self.compute)}
         if uses_vllm:
             fingerprint["engine"] = "vllm"
         first_sample: dict[str, int] = {}
@@ -219,9 +220,9 @@ class Rounds:
             return list(formats.read(output).examples)
 
         def score_part(file: Path, part: Sequence[Example]) -> list[Example]:
-            with partial_file(file, header(part, self.judge)) as journal:
+            with partial_file(file, build_score_journal_header(part, self.judge)) as journal:
                 scored = work_through(
-                    lambda **progress: score(part, self.judge.judge, journal, **progress),
+                    lambda **progress: score_records(part, self.judge.judge, journal, **progress),
                     self.job.console,
                     "records",
                     len(part),
@@ -249,7 +250,7 @@ class Rounds:
             local_examples = examples if self.world.first else []
         else:
             local_examples = self.world.part(examples)
-        file = self.world.own_file(output)
+        file = self.world.per_rank_path(output)
 
         def make_local_part() -> list[Example]:
             if not local_examples:
@@ -281,7 +282,7 @@ class Rounds:
             tokenizer = self._responder_of(model).tokenizer
 
             def compute_part(part: Sequence[Example]) -> list[np.ndarray]:
-                return log_ratios(
+                return compute_log_ratios(
                     part,
                     lambda: self._responder_of(model).policy,
                     lambda: self._responder_of(reference).policy,
@@ -291,7 +292,7 @@ class Rounds:
                 )
 
             ratios = self.world.spread(scored, compute_part)
-        records = penalised(scored, ratios, beta)
+        records = apply_kl_penalty(scored, ratios, beta)
         if self.world.first:
             formats.write(records, output)
         self._phase_done("penalised")
@@ -301,19 +302,19 @@ class Rounds:
         """Select the training records from this round's or all rounds' responses, write them, and return metrics."""
         pool = list(scored)
         if self.config.pool == "all":
-            name = PENALISED if self.config.method.penalty else "scored.jsonl"
+            name = PENALISED_FILE if self.config.method.penalty else "scored.jsonl"
             earlier: list[Example] = []
             for previous in range(1, number):
                 earlier += formats.read(self.folder("rounds", previous) / name).examples
-            pool = merged([*earlier, *scored])
-        known = [scores for scores in map(scores_of, scored) if scores]
-        unscored = without_score(scored)
+            pool = merge_records_by_id([*earlier, *scored])
+        known = [scores for scores in map(get_judge_scores, scored) if scores]
+        unscored = count_unscored(scored)
         where = str(output.with_name("scored.jsonl"))
         if not known:
             what = t("the judge could score none of the {unscored} responses of round {number}", unscored, number)
             raise UserError(what, where=where, fix="Take a judge that can, or other prompts.")
         total = sum(len(e.responses) for e in pool)
-        selection = self.config.method.select(with_scores(pool)[0], self.config.seed + number)
+        selection = self.config.method.select(drop_unscored(pool)[0], self.config.seed + number)
         if not selection.examples:
             raise UserError(
                 t("round {number} leaves nothing to learn: none of {total} responses is kept", number, total),
@@ -327,7 +328,7 @@ class Rounds:
             formats.write(selection.examples, output)
         self.world.share(None)
         failpoint("round.selected")
-        chosen = [judged(r) for e in selection.examples for r in e.responses]
+        chosen = [get_raw_score(r) for e in selection.examples for r in e.responses]
         return {
             "responses": total,
             "selected": len(selection.after),
@@ -335,7 +336,7 @@ class Rounds:
             "prompts_without": selection.prompts_without,
             "score_sampled": float(np.concatenate(known).mean()),
             "score_selected": float(np.mean(chosen)),
-            **divergence(scored),
+            **compute_mean_divergence(scored),
             "unscorable": unscored / sum(len(e.responses) for e in scored),
             "best_of_n": best_of_n_curve(known),
         }
@@ -346,8 +347,8 @@ class Rounds:
         self._responder = None
         gc.collect()
         base = self._model(number - 1) if self.config.start == "last" else self.config.model
-        name, config = training_config(self.config, base, folder / "selected.jsonl", folder / "train")
-        train(name, config, self.job.console)
+        name, config = make_round_config(self.config, base, folder / "selected.jsonl", folder / "train")
+        train_run(name, config, self.job.console)
         steps = [row for row in read_metrics(folder / "train" / "metrics.jsonl") if row["kind"] == "train"]
         return {
             "steps": len(steps),
@@ -365,14 +366,14 @@ class Rounds:
         path = self.folder("rounds", rounds) / "train" / FINAL
         return str(path if path.is_dir() else self.job.output / FINAL)
 
-    def _responder_of(self, model: str) -> Responder:
+    def _responder_of(self, model: str) -> GenerationBackend:
         """Return a responder for the model, reusing the previous one if the model is the same."""
         if self._responder is None or self._responder.model != model:
             self._compare_server()
             self._responder = None
             gc.collect()
             rollout = self.config.rollout
-            self._responder = Responder(
+            self._responder = GenerationBackend(
                 model,
                 compute=self.compute,
                 device=self.job.world.device,
@@ -388,7 +389,7 @@ class Rounds:
 
     def _compare_server(self) -> None:
         """Stop the sampling server, if there is one, and record how well its log-probabilities match the model's."""
-        if self._responder is not None and self._responder.serves:
+        if self._responder is not None and self._responder.has_server:
             self._agreement = self._responder.compare()
 
     def _prompts(self, number: int) -> list[Example]:
@@ -403,10 +404,10 @@ class Rounds:
         chosen = dict.fromkeys(order[(number - 1) * count : number * count])
         return [prompts[i] for i in chosen]
 
-    def _sampling(self, number: int) -> Sampling:
+    def _sampling(self, number: int) -> SamplingParams:
         """Return the sampling parameters of round `number`."""
         rollout = self.config.rollout
-        return Sampling.of(self.config, rollout.temperature_of(max(1, min(number, self.config.rounds))))
+        return SamplingParams.of(self.config, rollout.temperature_for_round(max(1, min(number, self.config.rounds))))
 
     def _phase_done(self, name: str) -> None:
         """Stop between two phases after a signal."""
@@ -418,22 +419,22 @@ class Rounds:
         """Write a JSON file on rank 0."""
         if self.world.first:
             path.parent.mkdir(parents=True, exist_ok=True)
-            replace_file(path, json.dumps(facts, indent=1).encode())
+            write_atomically(path, json.dumps(facts, indent=1).encode())
 
-    def _log(self, number: int, kind: Kind, metrics: dict[str, Any]) -> None:
+    def _log(self, number: int, kind: RowKind, metrics: dict[str, Any]) -> None:
         """Log the numeric metrics as one row, with the round as its step."""
         self.job.log(number, kind, {key: value for key, value in metrics.items() if isinstance(value, int | float)})
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read_round_metrics(path: Path) -> dict[str, Any]:
     metrics: dict[str, Any] = json.loads(path.read_text())
     return metrics
 
 
-def training_config(config: RoundsConfig, model: str, data: Path, output: Path) -> tuple[str, RunConfig]:
+def make_round_config(config: RoundsConfig, model: str, data: Path, output: Path) -> tuple[str, RunConfig]:
     """Return the method and config that train a round: the run's settings with the round's model, data and folder."""
-    name, options = config.method.trained_by()
-    method = find(name)
+    name, options = config.method.get_training_method()
+    method = find_method(name)
     shared = config.model_dump(mode="json", include=set(RunConfig.model_fields))
     per_round = {
         "use": name,

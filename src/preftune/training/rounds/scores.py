@@ -15,24 +15,24 @@ import numpy as np
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Response
-from preftune.judges.judge import without_score
-from preftune.judges.selection import in_words
+from preftune.judges.judge import count_unscored
+from preftune.judges.selection import format_best_of_n_curve
 from preftune.language import t
-from preftune.methods.rounds import JUDGED, judged
+from preftune.methods.rounds import RAW_SCORE_KEY, get_raw_score
 from preftune.models.policy import LanguageModel
-from preftune.models.values import response_values
+from preftune.models.values import compute_response_values
 from preftune.statistics import clustered_mean_ci
 
-DIVERGENCE = "divergence"
+DIVERGENCE_KEY = "divergence"
 """Key in a response's `meta` for log pi - log pi_ref."""
 
 
-def scores_of(example: Example) -> list[float]:
+def get_judge_scores(example: Example) -> list[float]:
     """Return the judge's unpenalized scores of the responses that it could score."""
-    return [score for score in map(judged, example.responses) if not math.isnan(score)]
+    return [score for score in map(get_raw_score, example.responses) if not math.isnan(score)]
 
 
-def log_ratios(
+def compute_log_ratios(
     examples: Sequence[Example],
     policy: Callable[[], LanguageModel],
     reference: Callable[[], LanguageModel],
@@ -62,21 +62,23 @@ def log_ratios(
             records.append(record)
             positions.append((index, usable))
     ratios = [np.zeros(len(example.responses)) for example in examples]
-    policy_logps = response_values(policy(), records, budget)
-    reference_logps = response_values(reference(), records, budget)
+    policy_logps = compute_response_values(policy(), records, budget)
+    reference_logps = compute_response_values(reference(), records, budget)
     for (index, usable), policy_logp, reference_logp in zip(positions, policy_logps, reference_logps, strict=True):
         ratios[index][usable] = policy_logp - reference_logp
     return ratios
 
 
-def penalised(examples: Sequence[Example], ratios: Sequence[np.ndarray], beta: float) -> list[Example]:
+def apply_kl_penalty(examples: Sequence[Example], ratios: Sequence[np.ndarray], beta: float) -> list[Example]:
     """Subtract beta * log ratio from every score. A response's `meta` keeps the judge's score."""
 
     def penalise(response: Response, ratio: float) -> Response:
         if response.score is None:
             return response
-        score = judged(response)
-        return replace(response, score=score - beta * ratio, meta={**response.meta, JUDGED: score, DIVERGENCE: ratio})
+        score = get_raw_score(response)
+        return replace(
+            response, score=score - beta * ratio, meta={**response.meta, RAW_SCORE_KEY: score, DIVERGENCE_KEY: ratio}
+        )
 
     records = []
     for example, row in zip(examples, ratios, strict=True):
@@ -85,14 +87,14 @@ def penalised(examples: Sequence[Example], ratios: Sequence[np.ndarray], beta: f
     return records
 
 
-def divergence(examples: Sequence[Example]) -> dict[str, float]:
+def compute_mean_divergence(examples: Sequence[Example]) -> dict[str, float]:
     """Return the mean log ratio of the responses as a metric, if it was computed."""
     responses = [response for example in examples for response in example.responses]
-    ratios = [response.meta[DIVERGENCE] for response in responses if DIVERGENCE in response.meta]
+    ratios = [response.meta[DIVERGENCE_KEY] for response in responses if DIVERGENCE_KEY in response.meta]
     return {"divergence": float(np.mean(ratios))} if ratios else {}
 
 
-def change(before: Sequence[float | None], after: Sequence[float | None]) -> dict[str, Any]:
+def compute_score_change(before: Sequence[float | None], after: Sequence[float | None]) -> dict[str, Any]:
     """Compute the mean change in the held-out prompts' scores, with its 95% interval over prompts.
 
     Prompts without a score on either side are omitted. The result is empty if none remains.
@@ -104,7 +106,7 @@ def change(before: Sequence[float | None], after: Sequence[float | None]) -> dic
     return {"change": mean.value, "low": mean.low, "high": mean.high, "prompts": len(changes)}
 
 
-def merged(examples: Sequence[Example]) -> list[Example]:
+def merge_records_by_id(examples: Sequence[Example]) -> list[Example]:
     """Merge records with the same id into one that has all their responses, in order."""
     by_id: dict[str, Example] = {}
     for example in examples:
@@ -116,9 +118,9 @@ def merged(examples: Sequence[Example]) -> list[Example]:
     return list(by_id.values())
 
 
-def evaluated(scored: Sequence[Example]) -> dict[str, Any]:
+def compute_evaluation_metrics(scored: Sequence[Example]) -> dict[str, Any]:
     """Compute metrics of scored held-out responses. `scores` holds each prompt's mean score, or None if it has none."""
-    scores = [float(np.mean(known)) if known else None for known in map(scores_of, scored)]
+    scores = [float(np.mean(known)) if known else None for known in map(get_judge_scores, scored)]
     responses = [response for example in scored for response in example.responses]
     mean = clustered_mean_ci([score for score in scores if score is not None])
     interval = {}
@@ -126,14 +128,14 @@ def evaluated(scored: Sequence[Example]) -> dict[str, Any]:
         interval = {"score": mean.value, "score_low": mean.low, "score_high": mean.high}
     return {
         **interval,
-        "unscorable": without_score(scored) / len(responses),
+        "unscorable": count_unscored(scored) / len(responses),
         "response_tokens": float(np.mean([r.meta["tokens"] for r in responses])),
         "finished": float(np.mean([r.finished for r in responses])),
         "scores": scores,
     }
 
 
-def sentence(facts: dict[str, Any]) -> str:
+def describe_selection(facts: dict[str, Any]) -> str:
     """Describe a round's selection from its metrics."""
     kept = facts["selected"]
     total = facts["responses"]
@@ -143,7 +145,7 @@ def sentence(facts: dict[str, Any]) -> str:
     if facts["unscorable"]:
         without += t(", {share:.0%} could not be scored", facts["unscorable"])
     scores = t("mean score {before:.3f} before, {after:.3f} after", facts["score_sampled"], facts["score_selected"])
-    curve = in_words(facts["best_of_n"])
+    curve = format_best_of_n_curve(facts["best_of_n"])
     return t(
         "{n} of {all} responses are kept ({share:.0%}){without}; {scores}; {curve}",
         kept,
@@ -155,7 +157,7 @@ def sentence(facts: dict[str, Any]) -> str:
     )
 
 
-def score_words(facts: dict[str, Any]) -> str:
+def describe_evaluation(facts: dict[str, Any]) -> str:
     """Describe an evaluation from its metrics."""
     scored = t("no response could be scored")
     if "score" in facts:
