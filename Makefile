@@ -7,7 +7,7 @@ STAMP := $(VENV)/.installed
 .PHONY: help setup quickstart demo test test-all test-bf16 translations lint format docs site bench soak clean
 
 help: ## Show what can be made
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 14
 
 setup: $(STAMP) ## Make .venv and install pinned dependencies
 
@@ -65,7 +65,7 @@ bench: $(STAMP) ## Time and memory beside TRL and plain transformers, in the sam
 
 soak: $(STAMP) ## Kill runs and the app at random moments, and check that nothing is lost (minutes)
 	$(BIN)/python -m tests.training.soak
-	$(BIN)/python -m tests.feedback.app.soak
+	$(BIN)/python -m tests.app.soak
 	$(BIN)/python -m pytest -m "slow or hypothesis" --hypothesis-profile=thorough
 
 clean: ## Remove .venv and caches

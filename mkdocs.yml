@@ -11,7 +11,7 @@ theme:
 exclude_docs: "*.py"
 plugins:
   - search: {lang: [en, zh]}
-hooks: [benchmarks/site.py]
+hooks: [tools/site.py]
 markdown_extensions:
   - tables
   - attr_list

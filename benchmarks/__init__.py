@@ -1,0 +1,1 @@
+"""Speed and memory benchmarks, beside TRL and plain transformers."""

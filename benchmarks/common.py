@@ -17,22 +17,22 @@ from typing import Any
 import torch
 
 import preftune
-from preftune.cli.preload import build_preload_environment, find_allocator_library
+from preftune.cli.common.preload import build_preload_environment, find_allocator_library
 from preftune.config.file import load_config
 from preftune.config.run import RunConfig
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
+from preftune.distributed.world import Processes
 from preftune.methods import METHODS, Method
 from preftune.models import load
 from preftune.models.open import open_policy
 from preftune.models.save import save_model
-from preftune.runs.device import compute_dtype, find_device
-from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference
 from preftune.training.setup import load_trainable_model
+from preftune.utils.device import compute_dtype, find_device
 
 ROOT = Path(__file__).resolve().parents[1]
 HH = ROOT / ".." / "shared" / "data" / "hh" / "helpful_base_train.jsonl.gz"

@@ -29,25 +29,25 @@ from torch import nn
 from transformers import AutoConfig, AutoModelForCausalLM
 
 from benchmarks.hardware_page import PAGE, SHAPES, SIZES
-from preftune.cli.words import resolve_arguments
+from preftune.cli.common.arguments import resolve_arguments
 from preftune.data.packing.batch import PackedLayout
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.world import Processes
 from preftune.methods import METHODS
 from preftune.models.attention import PACKED_ATTENTION_NAME, PackedPlan, attention
 from preftune.models.fused import enable_fused_kernels
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel, freeze_model
-from preftune.runs.device import CPU, compute_dtype, find_device, get_memory_info
-from preftune.runs.distributed import Processes
-from preftune.runs.progress import peak_memory
 from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.transfer import allocate_ipc_buffer
+from preftune.sampling.vllm.transfer import allocate_ipc_buffer
 from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.memory import estimate_memory
 from preftune.training.optimizer import make_optimizer
 from preftune.training.plan import CUDA_RESERVED_BYTES
 from preftune.training.reference import LiveReference
+from preftune.utils.device import CPU, compute_dtype, find_device, get_memory_info
+from preftune.utils.progress import peak_memory
 from tests import tiny
 
 SMALL, LARGE = "Qwen/Qwen2.5-0.5B-Instruct", "meta-llama/Llama-3.1-8B-Instruct"

@@ -15,7 +15,7 @@ from typing import Any
 from transformers import AutoConfig
 
 from benchmarks.common import ROOT
-from preftune.cli.words import resolve_arguments
+from preftune.cli.common.arguments import resolve_arguments
 from preftune.training.memory import make_typical_records
 from preftune.training.plan import GIB, describe_gpu_machine, find_fitting_settings
 

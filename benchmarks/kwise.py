@@ -46,10 +46,10 @@ from preftune.data import formats
 from preftune.data.packing.batch import Batch, StepTotals, collate, plan_microbatches
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import SCORE, TokenizedRecord
+from preftune.distributed.world import Processes
 from preftune.methods import Method, Outputs, find_method
 from preftune.models.open import open_reward_model
 from preftune.models.save import save_model
-from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner
 
 PREFTUNE, PLAIN = "preftune", "transformers"

@@ -28,13 +28,13 @@ from transformers import AutoModelForCausalLM
 from benchmarks.gpu import LARGE, PAIRS, PROMPT, Place, architecture, learner_of, pairs, planned, random_model
 from benchmarks.hardware_page import SHAPES
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.world import Processes
 from preftune.methods import METHODS
 from preftune.models import attention, fused
-from preftune.runs.distributed import Processes
+from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.online.learner import ActorCritic, OnlineLearner
 from preftune.training.optimizer import make_optimizer
-from preftune.training.sharding import load_distributed_model
 from tests import second_device as device
 
 aten = torch.ops.aten

@@ -18,10 +18,10 @@ import torch
 from transformers import AutoConfig
 
 from benchmarks.hardware_page import SHAPES, SIZES
-from preftune.cli.words import resolve_arguments
+from preftune.cli.common.arguments import resolve_arguments
+from preftune.distributed.world import Processes
 from preftune.methods import SFT
 from preftune.models.open import open_policy
-from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner
 from preftune.training.memory import make_typical_records
 from preftune.training.plan import GIB, describe_gpu_machine, estimate_process_memory

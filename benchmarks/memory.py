@@ -25,15 +25,20 @@ import torch
 from rich.console import Console
 from transformers import AutoModelForCausalLM
 
+import preftune.training.offline  # noqa: F401
 import preftune.training.online.prepare
-import preftune.training.records  # noqa: F401
-from preftune.cli.preload import ALLOCATOR_VARIABLE, build_preload_environment, find_allocator_library, has_visible_gpu
-from preftune.cli.words import resolve_arguments
+from preftune.cli.common.arguments import resolve_arguments
+from preftune.cli.common.preload import (
+    ALLOCATOR_VARIABLE,
+    build_preload_environment,
+    find_allocator_library,
+    has_visible_gpu,
+)
 from preftune.models.load import load_tokenizer, locate_model, read_config
-from preftune.runs.device import compute_dtype, find_device
 from preftune.training.memory import truncate_layers
 from preftune.training.plan import estimate_process_memory, load_planning_records, measure_local_machine
 from preftune.training.prepared import train_run
+from preftune.utils.device import compute_dtype, find_device
 
 SMALL, WHOLE, LORA, SAVING = "model=small", "model=smollm2", "lora.rank=16", "gradient_checkpointing=true"
 ONLINE = (

@@ -43,9 +43,9 @@ from benchmarks.common import (
 from benchmarks.dpo import matmul_rate
 from preftune.data import formats
 from preftune.models.open import open_policy
-from preftune.runs.device import find_device
 from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams
+from preftune.utils.device import find_device
 
 PREFTUNE, PLAIN, VLLM = "preftune", "transformers", "vllm"
 

@@ -28,7 +28,7 @@ from preftune.config.schema import SettingRow, iter_settings
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.methods import METHODS, Method
 from preftune.methods.rounds import RoundsConfig
-from preftune.runs.other_programs import build_usage_examples, usage_examples_to_markdown
+from preftune.runs.usage_examples import build_usage_examples, usage_examples_to_markdown
 
 CONFIGURATION = Path("docs/reference/settings.md")
 API_PAGE = Path("docs/reference/api.md")

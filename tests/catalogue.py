@@ -18,7 +18,7 @@ from typer import rich_utils
 from typer.main import get_command
 
 from preftune.cli import main
-from preftune.cli.commands import HELP_PANEL_TITLES, find_help_option
+from preftune.cli.common.commands import HELP_PANEL_TITLES, find_help_option
 from preftune.config.foreign import FOREIGN_SETTING_NAMES, lookup_foreign_setting
 from preftune.config.schema import iter_settings
 from preftune.language import CATALOGUES, LANGUAGES
@@ -27,9 +27,9 @@ from preftune.methods import METHODS
 SOURCE = CATALOGUES.parent
 SAYS: dict[str, tuple[int | str, ...]] = {
     "t": (0,), "plural": (0, 1), "listed": (1,),
-    "UserError": (0, "fix"), "Unclear": (0, "fix"), "OnlyPrompts": (0, "fix"), "HTTPException": (1, "detail"), "Refused": (0, 1),
-    "refuse": (2,), "_Problem": (2, 3), "_refusal": (0, 1), "refusal": (0, 1), "broken": (0,), "_error": (0, 1), "stopped": (0,),
-    "Line": (0, 2), "meter": (1,), "work_through": (2,), "print": (0,), "status": (0,), "Reason": (0, 1), "leave": (0,),
+    "UserError": (0, "fix"), "AmbiguousAnnotationError": (0, "fix"), "OnlyPrompts": (0, "fix"), "HTTPException": (1, "detail"), "Refused": (0, 1), "ChatTemplateError": (0, 1),
+    "refuse": (2,), "_Problem": (2, 3), "_refusal": (0, 1), "refusal": (0, 1), "broken": (0,), "_to_user_error": (0, 1), "_error_response": (0, 1), "stopped": (0,),
+    "CheckResult": (0, 2), "meter": (1,), "work_through": (2,), "print": (0,), "status": (0,), "DropReason": (0, 1), "leave": (0,),
     "Format": (1,), "Figure": (1, 3), "accuracy": (1, 3), "mean": (1, 3), "statistic": (1, 4), "accuracies": (0, 5),
 }  # fmt: skip
 """Calls whose arguments people read: their places and names."""

@@ -16,7 +16,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from preftune.runs.device import float64_device
+from preftune.utils.device import float64_device
 
 NAME = "pretend"
 
@@ -206,7 +206,7 @@ def second_device(
 
     Without `data` its tensors have a shape only. `watch` gets each operation, its arguments and its result.
     """
-    find = mock.patch("preftune.runs.distributed.find_device", lambda wanted="auto": DEVICE)
+    find = mock.patch("preftune.distributed.world.find_device", lambda wanted="auto": DEVICE)
     float64_device.cache_clear()
     device = mock.patch.multiple(_Device, float64=float64, data=data, watch=watch and staticmethod(watch))
     with find, device, _NewFromPython(), _New():

@@ -22,22 +22,22 @@ import pytest
 import torch
 import typer
 
-from benchmarks import site
 from docs import generate as docs
 from preftune import errors
 from preftune.cli.main import app, parse_arguments, resolve_arguments
 from preftune.config.online import OnlineConfig
 from preftune.config.schema import iter_settings, suggest_setting
 from preftune.data.formats import FORMATS
-from preftune.experiments.images.methods import ImageConfig
+from preftune.diffusion.methods import ImageConfig
 from preftune.methods import METHODS
 from preftune.methods.policy_gradient import policy_loss
 from preftune.methods.rounds import RoundsConfig
-from preftune.runs.begun import MUTABLE_ON_RESUME
+from preftune.runs.resume import MUTABLE_ON_RESUME
 from preftune.training.online import monitor
 from preftune.version import RELEASE
-from tests.test_house import FLOORS, ROOT, SOURCE
+from tests.test_architecture import LAYERS, ROOT, SOURCE
 from tests.tiny import ONLINE
+from tools import site
 
 PAGES = [
     ROOT / "README.md",
@@ -132,7 +132,7 @@ def beside_recipes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> set[str]:
     for copy in ("my.py", "exponential.py"):
         shutil.copy(ROOT / "examples" / "exponential.py", tmp_path / copy)
     monkeypatch.chdir(tmp_path)
-    return set(re.findall(r"^([a-z-]+):", page("Makefile"), re.MULTILINE))
+    return set(re.findall(r"^([a-z0-9-]+):", page("Makefile"), re.MULTILINE))
 
 
 @pytest.mark.parametrize("path", [*PAGES, *RECIPES], ids=short)
@@ -152,7 +152,7 @@ def test_every_command_that_is_told_works(path: Path, beside_recipes: set[str]) 
     [
         "make quickstrat",
         "python -m benchmarks.gone",
-        "python -m benchmarks.learning --wirte",
+        "python -m studies.learning --wirte",
         "preftune trian dpo model=a data=b output=c",
         "preftune train dpo model=a data=b output=c learn_rate=1",
         "preftune train recipes/gone.yaml",
@@ -315,7 +315,7 @@ def test_the_list_of_packages_is_complete_and_in_the_order_of_their_layers() -> 
         "languages"
     }
     assert set(packages) == there and len(packages) == len(there)
-    layers = {package: layer for layer, names in enumerate(FLOORS) for package in names}
+    layers = {package: layer for layer, names in enumerate(LAYERS) for package in names}
     assert [layers[name] for name in packages] == sorted(layers[name] for name in packages)
 
 

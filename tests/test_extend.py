@@ -9,12 +9,13 @@ import pytest
 
 import preftune
 from preftune import extend
-from preftune.earlier import MOVED
-from preftune.runs.own_code import load_custom_object
+from preftune._compat import read_table
+from preftune.runs.custom_code import load_custom_object
 from tests import tiny
 from tests.methods.test_added import SHARED
 from tests.training.online import small
 
+MOVED = read_table()["modules"]
 EXAMPLES = Path(__file__).parent / "releases" / "82972ff"
 """The examples of the page Extend in 1c2835c3 and 82972ff."""
 
@@ -40,6 +41,21 @@ def test_an_online_method_of_an_earlier_release_trains(tmp_path: Path) -> None:
 @pytest.mark.parametrize("old", MOVED)
 def test_a_moved_module_is_found_under_its_old_name(old: str) -> None:
     assert import_module(old) is import_module(MOVED[old])
+
+
+def test_every_old_name_warns_and_gives_the_renamed_object() -> None:
+    for module, names in read_table()["names"].items():
+        for old_name, target in names.items():
+            new_module, _, new_name = target.rpartition(":")
+            with pytest.warns(DeprecationWarning, match=f"is now .*{new_name}"):
+                found = getattr(import_module(module), old_name)
+            assert found is vars(import_module(new_module or module))[new_name]
+
+
+def test_a_module_that_left_its_package_is_still_imported_from_it() -> None:
+    assert import_module("preftune.runs").device is import_module("preftune.utils.device")
+    assert import_module("preftune.feedback.app").serve is import_module("preftune.serving.server")
+    assert not hasattr(import_module("preftune.runs"), "nothing")
 
 
 def test_what_is_in_a_moved_package_is_found_too() -> None:

@@ -12,9 +12,9 @@ from typing import Any
 
 import pytest
 
-from preftune.cli.api.settings import resolve_config as in_python
+from preftune.api.settings import resolve_config as in_python
+from preftune.cli.common.arguments import resolve_arguments
 from preftune.cli.main import run
-from preftune.cli.words import resolve_arguments
 from preftune.config.foreign import FOREIGN_SETTING_NAMES, lookup_foreign_setting, translate_setting
 from preftune.config.schema import iter_settings, suggest_setting
 from preftune.convert import convert_config

@@ -122,7 +122,7 @@ def test_the_terminal_chooses_its_language(locale: dict[str, str], code: str, mo
 
 def test_a_page_says_a_message_in_the_language_of_its_reader() -> None:
     """Also one that was made for somebody else, or in the background."""
-    from preftune.feedback.app.render import _environment
+    from preftune.app.render import _environment
 
     said = t("It cannot be told yet.")
     with use_language("zh"):

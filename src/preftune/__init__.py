@@ -14,26 +14,26 @@ import sys
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from preftune.earlier import MOVED, Earlier
+from preftune._compat import LegacyFinder, find_moved_module
 
 if TYPE_CHECKING:
     from preftune import extend as extend
-    from preftune.cli.api.compare import Comparison
-    from preftune.cli.api.data import Records, read
-    from preftune.cli.api.evaluate import evaluate
-    from preftune.cli.api.evaluation import Evaluation
-    from preftune.cli.api.head_to_head import compare
-    from preftune.cli.api.models import Policy, Reward, load_policy, load_reward
-    from preftune.cli.api.sampling import converse, sample
-    from preftune.cli.api.scoring import score
-    from preftune.cli.api.sweep import Sweep, sweep
-    from preftune.cli.api.training import Run, train
+    from preftune.abstention.command import know
+    from preftune.abstention.knowledge import Knowledge
+    from preftune.abstention.questions import write_questions
+    from preftune.api.compare import Comparison
+    from preftune.api.data import Records, read
+    from preftune.api.evaluate import evaluate
+    from preftune.api.evaluation import Evaluation
+    from preftune.api.head_to_head import compare
+    from preftune.api.models import Policy, Reward, load_policy, load_reward
+    from preftune.api.sampling import converse, sample
+    from preftune.api.scoring import score
+    from preftune.api.sweep import Sweep, sweep
+    from preftune.api.training import Run, train
     from preftune.errors import UserError
-    from preftune.experiments.export.command import export
-    from preftune.experiments.export.forms import Exported
-    from preftune.experiments.know.command import know
-    from preftune.experiments.know.knowledge import Knowledge
-    from preftune.experiments.know.questions import write_questions
+    from preftune.exporting.command import export
+    from preftune.exporting.forms import Exported
 
     __version__: str
 
@@ -64,31 +64,31 @@ __all__ = [
 ]
 
 _MODULES = {
-    "preftune.cli.api.compare": ("Comparison",),
-    "preftune.cli.api.data": ("Records", "read"),
-    "preftune.cli.api.models": ("Policy", "Reward", "load_policy", "load_reward"),
-    "preftune.cli.api.sweep": ("Sweep", "sweep"),
-    "preftune.cli.api.training": ("Run", "train"),
-    "preftune.cli.api.evaluation": ("Evaluation",),
-    "preftune.cli.api.head_to_head": ("compare",),
-    "preftune.cli.api.evaluate": ("evaluate",),
-    "preftune.cli.api.sampling": ("converse", "sample"),
-    "preftune.cli.api.scoring": ("score",),
+    "preftune.api.compare": ("Comparison",),
+    "preftune.api.data": ("Records", "read"),
+    "preftune.api.models": ("Policy", "Reward", "load_policy", "load_reward"),
+    "preftune.api.sweep": ("Sweep", "sweep"),
+    "preftune.api.training": ("Run", "train"),
+    "preftune.api.evaluation": ("Evaluation",),
+    "preftune.api.head_to_head": ("compare",),
+    "preftune.api.evaluate": ("evaluate",),
+    "preftune.api.sampling": ("converse", "sample"),
+    "preftune.api.scoring": ("score",),
     "preftune.errors": ("UserError",),
-    "preftune.experiments.export.command": ("export",),
-    "preftune.experiments.export.forms": ("Exported",),
-    "preftune.experiments.know.command": ("know",),
-    "preftune.experiments.know.knowledge": ("Knowledge",),
-    "preftune.experiments.know.questions": ("write_questions",),
+    "preftune.exporting.command": ("export",),
+    "preftune.exporting.forms": ("Exported",),
+    "preftune.abstention.command": ("know",),
+    "preftune.abstention.knowledge": ("Knowledge",),
+    "preftune.abstention.questions": ("write_questions",),
 }
 """The module that defines each public name. It is imported on first access."""
 
 # First in the list: otherwise Python would import a moved package's modules a second time, under their old names.
-sys.meta_path.insert(0, Earlier())
+sys.meta_path.insert(0, LegacyFinder())
 
 
 def _import_lazily(module: str) -> Any:
-    from preftune.cli.preload import set_up_pytorch
+    from preftune.cli.common.preload import set_up_pytorch
 
     set_up_pytorch()
     return import_module(module)
@@ -104,7 +104,7 @@ if not TYPE_CHECKING:  # a visible `__getattr__` would make type checkers accept
         for module, names in _MODULES.items():
             if name in names:
                 return getattr(_import_lazily(module), name)
-        if f"preftune.{name}" in MOVED:
+        if name == "api" or find_moved_module(f"preftune.{name}"):
             return import_module(f"preftune.{name}")
         raise AttributeError(f"module 'preftune' has no attribute {name!r}")
 

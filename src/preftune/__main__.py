@@ -2,9 +2,9 @@
 
 import sys
 
-from preftune.cli.preload import preload_allocator, set_up_pytorch
+from preftune.cli.common.preload import preload_allocator, set_up_pytorch
 from preftune.errors import EXIT_SIGINT
-from preftune.runs.signals import unblock_sigint
+from preftune.utils.signals import unblock_sigint
 
 
 def main() -> None:

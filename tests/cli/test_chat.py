@@ -13,9 +13,9 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
 from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.policy import LanguageModel
-from preftune.sampling import talk
+from preftune.sampling import chat as talk
+from preftune.sampling.chat import ChatReply, stream_reply
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.talk import ChatReply, stream_reply
 from preftune.text import strip_partial_character
 from tests import tiny
 from tests.models.test_families import generate, save

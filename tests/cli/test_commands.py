@@ -11,7 +11,7 @@ import pytest
 import typer
 
 import preftune
-from preftune.cli.commands import CommandGroup
+from preftune.cli.common.commands import CommandGroup
 from preftune.cli.main import resolve_arguments, run
 from preftune.errors import UserError
 

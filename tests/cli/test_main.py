@@ -23,10 +23,10 @@ from typer.main import get_command
 from preftune import __main__ as program
 from preftune import methods
 from preftune.cli import main as cli
-from preftune.cli.console import print_error
+from preftune.cli.common.console import print_error
 from preftune.config.file import Section
 from preftune.errors import NonFiniteError, UserError
-from preftune.runs.signals import Stopped
+from preftune.utils.signals import Stopped
 
 
 class Options(Section):
@@ -141,8 +141,8 @@ def test_check_says_by_its_exit_code_whether_it_passed(fake: Any, passed: bool, 
 
 
 def test_the_other_commands_reach_their_rooms(fake: Any, capsys: pytest.CaptureFixture[str]) -> None:
-    started = fake("preftune.experiments.quickstart.run", "quickstart", None)
-    fake("preftune.runs.hub", "require_model", None)
+    started = fake("preftune.quickstart.run", "quickstart", None)
+    fake("preftune.hub.huggingface", "require_model", None)
     talked = fake("preftune.cli.conversation", "chat", None)
     written = fake("preftune.evaluation.reports.page", "write", Path("runs/x/report.html"))
     commands = "quickstart --output q", "chat smollm2", "report runs/x"

@@ -10,10 +10,10 @@ import pytest
 from rich.console import Console
 from typer.main import get_command
 
+from preftune.cli.common.arguments import resolve_arguments
 from preftune.cli.main import app
 from preftune.cli.main import run as preftune
 from preftune.cli.pipeline import PipelineConfig, load_pipeline, plan_stages, run_stages
-from preftune.cli.words import resolve_arguments
 from preftune.errors import UserError
 from tests import tiny
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from preftune.cli import preload
+from preftune.cli.common import preload
 
 PROBE = """
 import json, os, sys

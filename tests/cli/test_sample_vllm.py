@@ -152,7 +152,7 @@ def test_what_vllm_draws_is_marked_so_that_no_other_engine_goes_on_with_it(
 ) -> None:
     seen: list[str | None] = []
     monkeypatch.setattr(
-        "preftune.sampling.draw.sample_to_file", lambda *_, facts, **__: seen.append(facts.get("engine")) or ()
+        "preftune.sampling.next_token.sample_to_file", lambda *_, facts, **__: seen.append(facts.get("engine")) or ()
     )
     for more in ((), ("--engine", "vllm", "--vllm-url", server.url)):
         assert run(sample(place, tmp_path / "out.jsonl", *more)) == 0

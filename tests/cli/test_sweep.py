@@ -14,7 +14,7 @@ import pytest
 from rich.console import Console
 
 import preftune as module
-from preftune.cli.api.sweep import make_trial_folder_name
+from preftune.api.sweep import make_trial_folder_name
 from preftune.cli.main import run as preftune
 from preftune.cli.sweep import Trial, TrialScheduler, plan_trials, run_sweep, split_values
 from preftune.errors import UserError

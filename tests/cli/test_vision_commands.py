@@ -15,13 +15,13 @@ from preftune.cli import conversation as chat
 from preftune.data.images import to_data_url
 from preftune.data.records import Message
 from preftune.errors import UserError
-from preftune.feedback.app.serve import create_api
-from preftune.feedback.app.speakers import LocalModel
 from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.open import open_policy
-from preftune.runs.device import CPU, compute_dtype
+from preftune.sampling.chat import stream_reply
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.talk import stream_reply
+from preftune.serving.backends import LocalModel
+from preftune.serving.server import create_api
+from preftune.utils.device import CPU, compute_dtype
 from tests import tiny_images
 
 pytestmark = pytest.mark.precision_sensitive

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
+from preftune.cli.common.arguments import resolve_arguments
 from preftune.cli.main import app
-from preftune.cli.words import resolve_arguments
 from preftune.convert import ConversionResult, convert_config
 from preftune.errors import UserError
 from tests.test_foreign_names import names, picked

@@ -9,8 +9,8 @@ import pytest
 import statsmodels.api as sm
 from scipy import stats
 
-from benchmarks.sweep_power import Scenario, rank_scores, simulate_rate
 from preftune.evaluation.verdict import RunRanking, RunResult, rank_settings_over_seeds
+from studies.sweep_power import Scenario, rank_scores, simulate_rate
 
 TUKEY_LEVEL = 0.96
 """With three or more settings, one of the five percent goes to finding noisy settings."""

@@ -10,7 +10,7 @@ from statsmodels.stats.proportion import proportion_confint
 
 from preftune.data.records import Example, Response
 from preftune.evaluation.answers import compute_response_metrics
-from preftune.evaluation.public import parse_harness_results
+from preftune.evaluation.public_benchmarks import parse_harness_results
 from preftune.evaluation.steps import compute_step_metrics
 from preftune.methods.process import TARGET_KEY
 from tests.evaluation.test_votes import pair

@@ -21,7 +21,7 @@ from preftune.evaluation.answers import compute_response_metrics, distinct_n, re
 from preftune.evaluation.judging import compute_judge_metrics, tokenize_by_characters
 from preftune.evaluation.outcomes import JudgeChoices, build_judge_prompt, resolve_choices
 from preftune.evaluation.preferences import Figure, PreferencePairs, compute_best_of_n_metrics, find_preference_pairs
-from preftune.evaluation.public import build_harness_command, parse_harness_results
+from preftune.evaluation.public_benchmarks import build_harness_command, parse_harness_results
 from preftune.evaluation.slices import (
     REWARDBENCH_SECTIONS,
     accuracy_with_ties,

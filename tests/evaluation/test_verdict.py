@@ -301,7 +301,7 @@ def test_compare_says_what_it_can_detect_before_any_model_answers(
     def refuse_to_sample(*_: Any) -> None:
         raise UserError("stopped before sampling")
 
-    monkeypatch.setattr("preftune.cli.api.compare.sample_answers_to_file", refuse_to_sample)
+    monkeypatch.setattr("preftune.api.compare.sample_answers_to_file", refuse_to_sample)
     prompts = tmp_path / "prompts.jsonl"
     prompts.write_text("".join(json.dumps({"prompt": f"{n % 60}?"}) + "\n" for n in range(70)))
     models = [str(tiny.save(tmp_path / name)) for name in "abc"]

@@ -23,7 +23,7 @@ from preftune.feedback.schema import persons
 def quick_databases(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     """New projects in SQLite are copies of an empty one, and nothing waits for the disk: no machine fails in these tests.
 
-    `tests/feedback/app/test_crowd.py` proves that a judgement is on the disk before it is acknowledged.
+    `tests/app/test_crowd.py` proves that a judgement is on the disk before it is acknowledged.
     """
     empty = tmp_path_factory.mktemp("empty")
     database.open_database(str(empty)).dispose()

@@ -10,7 +10,7 @@ import pytest
 from sqlalchemy import Engine, func, select
 
 from preftune.errors import UserError
-from preftune.feedback.judgements import load_valid_annotations
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.new_items import add_items, add_task
 from preftune.feedback.people import set_account_disabled
 from preftune.feedback.schema import assignments, items

@@ -8,7 +8,7 @@ import webbrowser
 
 import pytest
 
-from preftune.feedback.commands import app
+from preftune.app.commands import app
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ from sqlalchemy import Engine, func, select, update
 import preftune.feedback
 from preftune.cli.main import run
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import Annotation, load_valid_annotations
 from preftune.feedback.database import open_database, open_existing_database
 from preftune.feedback.imports import import_annotations
-from preftune.feedback.judgements import Annotation, load_valid_annotations
 from preftune.feedback.new_items import add_items, add_task
 from preftune.feedback.people import set_account_disabled
 from preftune.feedback.progress import get_task_progress

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from sqlalchemy import select
 
+from preftune.app.commands.add import build_gold_annotation
 from preftune.cli.main import run
 from preftune.data.records import Example, Response
-from preftune.feedback.commands.add import build_gold_annotation
 from preftune.feedback.database import get_secret_key, open_existing_database
 from preftune.feedback.people import invite_person
 from preftune.feedback.schema import items, persons

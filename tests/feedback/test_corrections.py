@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from sqlalchemy import Engine
 
-from preftune.data.facts import open_retriever
+from preftune.data.retrieval import open_retriever
 from preftune.feedback import stored_items
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.database import open_database
-from preftune.feedback.judgements import load_valid_annotations
-from preftune.feedback.known import add_context_to_item
+from preftune.feedback.documents import add_context_to_item
 from preftune.feedback.new_items import Item
 from preftune.feedback.tasks import (
     count_new_items,

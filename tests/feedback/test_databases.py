@@ -18,10 +18,10 @@ from sqlalchemy import Engine, create_engine, select, text, update
 import preftune.feedback
 from preftune.errors import UserError
 from preftune.feedback import links, stored_items
+from preftune.feedback.annotation_rows import Annotation, iter_annotations_after, load_valid_annotations
 from preftune.feedback.database import DATABASE_FILE, back_up_database, list_recent_events, open_database
 from preftune.feedback.export import build_training_records, write_annotation_table, write_records
 from preftune.feedback.imports import import_annotations
-from preftune.feedback.judgements import Annotation, iter_annotations_after, load_valid_annotations
 from preftune.feedback.models import find_tasks_without_model_names, set_model_names
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.people import authenticate_api_token, create_api_token, get_annotation_ids_by, sign_in
@@ -122,13 +122,13 @@ def test_three_processes_open_an_empty_database_together(postgres: str) -> None:
     url = postgres.replace("postgresql://", "postgres://")
     code = f"""if True:
         import sys
-        from preftune.feedback.database import open_database, secret_key
+        from preftune.feedback.database import open_database, get_secret_key
         from preftune.feedback.new_items import add_task
         import alembic.command
         print("ready", flush=True)
         sys.stdin.readline()
         engine = open_database({url!r})
-        print(secret_key(engine).hex(), add_task(engine, "pairs", "pair"))"""
+        print(get_secret_key(engine).hex(), add_task(engine, "pairs", "pair"))"""
     run = lambda: subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )

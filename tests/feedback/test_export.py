@@ -10,8 +10,8 @@ import pytest
 from preftune.data.formats import strict_pairs
 from preftune.data.packing.tokenized_record import build_annotation_fields
 from preftune.evaluation.ratings import fit_bradley_terry
+from preftune.feedback.annotation_rows import Annotation
 from preftune.feedback.export import aggregate_annotations, compute_majority_agreement, compute_reliability_weights
-from preftune.feedback.judgements import Annotation
 from preftune.feedback.models import extract_model_comparisons
 from preftune.feedback.new_items import Item
 

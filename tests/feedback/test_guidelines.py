@@ -5,8 +5,8 @@ from __future__ import annotations
 import csv
 from pathlib import Path
 
-from preftune.feedback.app.changed import highlight_new_lines
-from preftune.feedback.app.compare import comparison_task_name
+from preftune.app.compare import comparison_task_name
+from preftune.app.text_diff import highlight_new_lines
 from preftune.feedback.database import open_database
 from preftune.feedback.export import OUTDATED_REASON, build_training_records, write_annotation_table
 from preftune.feedback.guidelines import get_last_used_guideline

@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from benchmarks.published import judges
 from preftune.cli.main import run
 from preftune.data.annotators import alpha_from_moments, compute_item_moments
+from preftune.feedback.annotation_rows import Annotation, load_valid_annotations
 from preftune.feedback.database import open_existing_database
 from preftune.feedback.importers.published import MQM_POINTS
 from preftune.feedback.importers.read import read_annotation_files
-from preftune.feedback.judgements import Annotation, load_valid_annotations
+from studies.published import judges
 from tests.feedback.test_agreement import FOUR, krippendorff_alpha
 
 

@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 from sqlalchemy import Engine, select, update
 
+from preftune.feedback.annotation_rows import Annotation, load_valid_annotations, summarize_annotations_by_task
 from preftune.feedback.export import build_training_records
 from preftune.feedback.imports import import_annotations
-from preftune.feedback.judgements import Annotation, load_valid_annotations, summarize_annotations_by_task
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.people import set_account_disabled
 from preftune.feedback.progress import compute_pace, get_task_progress

@@ -10,7 +10,7 @@ from sqlalchemy import Engine
 
 from preftune.errors import UserError
 from preftune.feedback.database import get_project_id
-from preftune.feedback.known import (
+from preftune.feedback.documents import (
     back_up_project,
     get_project_folder,
     list_documents,

@@ -19,11 +19,11 @@ from preftune.data import formats
 from preftune.data.formats.file_rows import SourceRow
 from preftune.data.reasons import RowError
 from preftune.data.tables.values import is_project_image
+from preftune.diffusion.methods import ImageData
 from preftune.errors import UserError
-from preftune.experiments.images.methods import ImageData
-from preftune.feedback import pictures, upload_content, uploads
+from preftune.feedback import images, upload_content, uploads
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.database import back_up_database, open_database, snapshot_database
-from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import Item
 from preftune.feedback.schema import pictures as stored
 from preftune.feedback.tasks import extend_task
@@ -70,17 +70,17 @@ def test_a_picture_is_upright_small_and_says_nothing_of_its_making() -> None:
     photo, turned = io.BytesIO(), Image.Exif()
     turned[0x0112], turned[0x010E] = 6, "made by a secret model"
     Image.linear_gradient("L").resize((3000, 2000)).save(photo, "jpeg", exif=turned)
-    made = look(pictures.convert_to_webp(photo.getvalue()))
+    made = look(images.convert_to_webp(photo.getvalue()))
     assert (
         made.width < made.height
-        and made.width * made.height <= pictures.MAX_STORED_PIXELS
-        and b"secret" not in pictures.convert_to_webp(photo.getvalue())
+        and made.width * made.height <= images.MAX_STORED_PIXELS
+        and b"secret" not in images.convert_to_webp(photo.getvalue())
     )
     drawn, notes = io.BytesIO(), PngImagePlugin.PngInfo()
     notes.add_text("parameters", "secret model")
     noise = Image.effect_noise((64, 64), 90).convert("RGB")
     noise.save(drawn, "png", pnginfo=notes)
-    small = pictures.convert_to_webp(drawn.getvalue())
+    small = images.convert_to_webp(drawn.getvalue())
     assert b"secret" not in small and look(small).convert("RGB").tobytes() == noise.tobytes(), (
         "a small picture keeps every pixel"
     )
@@ -90,7 +90,7 @@ def test_glass_is_white_and_sixteen_bits_of_grey_are_grey() -> None:
     for image, colour in ((Image.new("RGBA", (9, 9)), 255), (Image.new("I;16", (9, 9), 128 * 256), 128)):
         file = io.BytesIO()
         image.save(file, "png")
-        assert look(pictures.convert_to_webp(file.getvalue())).convert("RGB").getpixel((4, 4)) == (colour,) * 3
+        assert look(images.convert_to_webp(file.getvalue())).convert("RGB").getpixel((4, 4)) == (colour,) * 3
 
 
 def test_what_is_no_picture_or_too_large_is_refused() -> None:
@@ -102,7 +102,7 @@ def test_what_is_no_picture_or_too_large_is_refused() -> None:
         (huge.getvalue(), "large_picture"),
     ):
         with pytest.raises(RowError) as told:
-            pictures.convert_to_webp(content)
+            images.convert_to_webp(content)
         assert told.value.reason == reason
 
 
@@ -143,7 +143,7 @@ def test_a_picture_beside_a_question_belongs_to_it(tmp_path: Path) -> None:
     assert [text for text, _ in item.responses] == ["A wall.", "A door."]
     picture, _, question = item.prompt[0]["content"].partition("\n\n")
     assert question == "What is this?" and is_project_image(picture) and (upload.ready / Path(picture).name).exists()
-    (turn,) = pictures.from_stored_prompt(item.prompt)
+    (turn,) = images.from_stored_prompt(item.prompt)
     assert (turn.content, turn.extra) == ("<image>What is this?", {"images": [picture]}), (
         "as vision-language models are trained"
     )
@@ -239,9 +239,9 @@ def test_pictures_alone_and_broken_zips_are_refused_at_once(tmp_path: Path) -> N
 def judged(engine: Engine, folder: Path, votes: str) -> tuple[str, str]:
     """A pair of pictures, `red` and `blue`, and votes such as `rrb` for them; returns their names."""
     row = SourceRow("table:1", {"a": "red.png", "b": "blue.png"})
-    ((_, shown),), problems = pictures.resolve_row_images([row], lambda name: png(name.removesuffix(".png")), folder)
+    ((_, shown),), problems = images.resolve_row_images([row], lambda name: png(name.removesuffix(".png")), folder)
     made = [shown["a"], shown["b"]]
-    pictures.store_images(engine, folder)
+    images.store_images(engine, folder)
     extend_task(engine, "pairs", "pair", [Item("a sheet", [(name, None) for name in made])], overlap=len(votes))
     for person, vote in zip(people(engine, len(votes)), votes, strict=True):
         work = assign_next_item(engine, person, b"any")
@@ -255,12 +255,10 @@ def judged(engine: Engine, folder: Path, votes: str) -> tuple[str, str]:
 def test_pictures_are_part_of_a_project_and_its_backup(engine: Engine, tmp_path: Path) -> None:
     red, _ = judged(engine, tmp_path / "ready", "r")
     name = Path(red).stem
-    assert look(pictures.load_image(engine, name) or b"").getpixel((1, 1)) == COLOURS["red"]
+    assert look(images.load_image(engine, name) or b"").getpixel((1, 1)) == COLOURS["red"]
     if engine.dialect.name == "sqlite":
         back_up_database(engine, tmp_path / "copy.sqlite")
-        assert pictures.load_image(open_database(str(tmp_path / "copy.sqlite")), name) == pictures.load_image(
-            engine, name
-        )
+        assert images.load_image(open_database(str(tmp_path / "copy.sqlite")), name) == images.load_image(engine, name)
         with snapshot_database(engine).connect() as connection:
             assert connection.scalars(select(stored.c.name)).all() == [], (
                 "who reads the votes does not copy the pictures"
@@ -278,7 +276,7 @@ def test_votes_that_were_made_elsewhere(tmp_path: Path, capfd: Any) -> None:
     ((vote,), _) = load_valid_annotations(engine)
     assert (
         vote.value["winner"] == 1
-        and look(pictures.load_image(engine, Path(vote.texts[1]).stem) or b"").getpixel((1, 1)) == COLOURS["blue"]
+        and look(images.load_image(engine, Path(vote.texts[1]).stem) or b"").getpixel((1, 1)) == COLOURS["blue"]
     )
 
 
@@ -298,7 +296,7 @@ def test_answers_about_a_picture_train_a_vision_language_model(tmp_path: Path, m
 
 def test_votes_train_an_image_model_as_they_are(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: Any) -> None:
     """From the project and from an exported file: the same pair, with the share of its votes. Added again, it is the same question."""
-    from preftune.experiments.images.pairs import read_image_table
+    from preftune.diffusion.pairs import read_image_table
 
     monkeypatch.setenv("PREFTUNE_CACHE", str(tmp_path / "cache"))
     project, exported = str(tmp_path / "project"), tmp_path / "out" / "pairs.jsonl"
@@ -324,7 +322,7 @@ def test_a_picture_under_many_names_is_stored_once(tmp_path: Path) -> None:
     """Several of them are made at a time."""
     content = png("red", (600, 600))
     for attempt in range(5):
-        rows, problems = pictures.resolve_row_images(
+        rows, problems = images.resolve_row_images(
             [SourceRow("a", {"image": f"{n}.png"}) for n in range(40)], lambda _: content, tmp_path / str(attempt)
         )
         assert (

@@ -13,8 +13,8 @@ import pytest
 from sqlalchemy import Engine
 
 from preftune.evaluation.ratings import fit_bradley_terry
+from preftune.feedback.annotation_rows import Annotation
 from preftune.feedback.database import open_database
-from preftune.feedback.judgements import Annotation
 from preftune.feedback.models import extract_model_comparisons
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.person_tasks import list_stopped_annotators

@@ -13,12 +13,12 @@ from sqlalchemy import Engine, select, update
 
 from preftune.cli.main import run
 from preftune.feedback import database, people
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.database import back_up_database, get_project_id, locked_transaction, open_database
+from preftune.feedback.documents import get_project_folder, list_documents, save_document
 from preftune.feedback.export import write_annotation_table
 from preftune.feedback.importers.read import read_annotation_files
 from preftune.feedback.imports import import_annotations
-from preftune.feedback.judgements import load_valid_annotations
-from preftune.feedback.known import get_project_folder, list_documents, save_document
 from preftune.feedback.models import find_tasks_without_model_names, set_model_names
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.report import (

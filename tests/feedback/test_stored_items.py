@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import Engine, select, update
 
 from preftune.feedback import people, stored_items
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.database import open_database
-from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.progress import get_task_progress
 from preftune.feedback.report import build_project_report

@@ -9,15 +9,15 @@ import numpy as np
 import pytest
 from sqlalchemy import insert
 
+from preftune.app.compare import comparison_task_name
 from preftune.cli.main import run as main
 from preftune.data import formats
 from preftune.data.formats.order import pairwise_preferences
 from preftune.data.lineage import find_affected_runs, format_id_ranges, parse_id_ranges
 from preftune.errors import UserError
-from preftune.feedback.app.compare import comparison_task_name
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.database import get_project_id, get_secret_key, open_database
 from preftune.feedback.export import OWN_ANSWERS_REASON, build_training_records, count_model_comparison_votes
-from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import add_items, add_task
 from preftune.feedback.people import get_annotation_ids_by
 from preftune.feedback.schema import persons

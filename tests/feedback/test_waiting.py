@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 from sqlalchemy import Engine, insert, select, update
 
-from preftune.feedback.judgements import load_valid_annotations
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.person_tasks import (
     QUIZ_SIZE,

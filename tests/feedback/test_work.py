@@ -9,8 +9,8 @@ import pytest
 from sqlalchemy import Engine, func, select
 
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.database import get_secret_key
-from preftune.feedback.judgements import load_valid_annotations
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.person_tasks import QUIZ_SIZE
 from preftune.feedback.report import build_project_report

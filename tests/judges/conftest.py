@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from transformers import AutoConfig, AutoModelForSequenceClassification
 
-from preftune.runs import http
+from preftune.utils import http
 from tests import tiny
 from tests.judges.test_endpoint import Server
 from tests.servers import running

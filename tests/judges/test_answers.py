@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from preftune.abstention.knowledge import QuestionProbe
 from preftune.data import formats
 from preftune.data.records import Example, Response
-from preftune.experiments.know.knowledge import QuestionProbe
 from preftune.judges.answers import cluster_equal_answers, final_answer, is_correct_answer
 from preftune.judges.selection import select_by_majority_vote
 

@@ -21,7 +21,7 @@ from preftune.data import formats
 from preftune.errors import UserError
 from preftune.judges.client import ChatClient
 from preftune.judges.completion import ErrorAction, classify_api_error, drop_rejected_setting, parse_chat_completion
-from preftune.runs.http import parse_retry_after
+from preftune.utils.http import parse_retry_after
 from tests.judges.test_endpoint import SECRET, Server
 from tests.servers import running
 from tests.waiting import NEVER

@@ -23,7 +23,7 @@ from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 from preftune.judges import functions, rules
 from preftune.judges.judge import call_judge, open_judge, score_records
-from preftune.runs import own_code
+from preftune.runs import custom_code
 from preftune.sampling.journal import Journal
 
 pytest.importorskip("trl", reason="needs TRL, a development dependency")
@@ -114,7 +114,7 @@ def ours(
     records = [replace(prompt, responses=own) for prompt, own in zip(prompts, responses, strict=True)]
     words: list[str] = []
     for function in wanted:
-        words.append(own_code.register_object(function, words))
+        words.append(custom_code.register_object(function, words))
     parts = {
         "parts": {f"p{n}": word for n, word in enumerate(words)},
         "weights": {f"p{n}": weight for n, weight in enumerate(weights)},
@@ -188,7 +188,7 @@ def needs(completions, gold, **kwargs):
 def test_what_is_wrong_is_one_line(function: Callable[..., Any], options: dict[str, Any], says: str) -> None:
     record = Example("q", (Response("a"), Response("b")), where="f:1", meta={"task": "x"})
     with pytest.raises(UserError, match=says) as error:
-        rules.bind_rule(own_code.register_object(function), options).judge([record])
+        rules.bind_rule(custom_code.register_object(function), options).judge([record])
     assert "\n" not in str(error.value)
 
 
@@ -201,7 +201,7 @@ def test_the_same_function_typed_again_has_the_same_hash_and_another_one_has_not
     def made(bonus: float) -> Callable[..., Any]:
         return lambda completions: [bonus] * len(completions)
 
-    code = lambda function: own_code.hash_custom_code(function, own_code.register_object(function))
+    code = lambda function: custom_code.hash_custom_code(function, custom_code.register_object(function))
     assert code(made(1)) == code(made(1)) != code(made(2))
     assert code(partial(longer, extra=1)) == code(partial(longer, extra=1)) != code(partial(longer, extra=2))
     assert (
@@ -214,7 +214,7 @@ def test_the_same_function_typed_again_has_the_same_hash_and_another_one_has_not
         == code(typed("lambda completions: [1]"))
         != code(typed("lambda completions: [2]"))
     )
-    assert own_code.register_object(longer, ["python:longer"]) == "python:longer1"
+    assert custom_code.register_object(longer, ["python:longer"]) == "python:longer1"
     with pytest.raises(UserError, match="only that program has it"):
         rules.bind_rule("python:gone", {})
 
@@ -229,7 +229,7 @@ def test_given_code_has_the_hash_that_earlier_releases_recorded() -> None:
     class Scored:
         def __call__(self, completions: list[str]) -> None: ...
 
-    code = lambda function: own_code.hash_custom_code(function, own_code.register_object(function))
+    code = lambda function: custom_code.hash_custom_code(function, custom_code.register_object(function))
     recorded = ["eba3c441f5b8752b", "1749a2018755beb5", "2106a841e11e92c0"]
     assert [code(of_a_release), code(partial(of_a_release, note="b")), code(Scored())] == recorded
 
@@ -237,7 +237,9 @@ def test_given_code_has_the_hash_that_earlier_releases_recorded() -> None:
 def test_a_set_has_one_hash_in_whatever_order_it_is() -> None:
     one, other = {0, 8}, {8, 0}
     assert repr(one) != repr(other)
-    code = lambda words: own_code.hash_custom_code(partial(longer, extra=[words]), own_code.register_object(longer))
+    code = lambda words: custom_code.hash_custom_code(
+        partial(longer, extra=[words]), custom_code.register_object(longer)
+    )
     assert code(one) == code(other) != code({0, 9})
 
 
@@ -254,7 +256,12 @@ def test_other_methods_of_a_callable_object_are_other_code() -> None:
             return [2.0] * len(completions)
 
     assert (
-        len({own_code.hash_custom_code(one, own_code.register_object(one)) for one in (Scored(), Other(), Other())})
+        len(
+            {
+                custom_code.hash_custom_code(one, custom_code.register_object(one))
+                for one in (Scored(), Other(), Other())
+            }
+        )
         == 2
     )
 
@@ -266,7 +273,7 @@ def test_a_column_may_be_empty_in_all_records_of_a_call(tmp_path: Path, monkeypa
         Example(text, (Response("\\boxed{4}"),), meta=meta)
         for text, meta in (("Why?", {}), ("2+2?", {"ground_truth": "4"}))
     ]
-    judge = open_judge(JudgeConfig(use=own_code.register_object(correct, [])), **CPU).judge
+    judge = open_judge(JudgeConfig(use=custom_code.register_object(correct, [])), **CPU).judge
     with Journal(tmp_path / "journal", {}) as journal:
         scored = score_records(records, judge, journal)
     assert scored is not None and [example.responses[0].score for example in scored] == [0.0, 1.0]

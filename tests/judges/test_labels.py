@@ -18,8 +18,8 @@ from transformers import (
 import preftune
 from preftune.errors import UserError
 from preftune.models import load
-from preftune.runs.device import CPU, compute_dtype
 from preftune.training.online.prepare import find_critic
+from preftune.utils.device import CPU, compute_dtype
 from tests import tiny
 
 pytestmark = pytest.mark.precision_sensitive

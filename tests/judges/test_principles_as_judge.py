@@ -20,7 +20,7 @@ from preftune.evaluation.outcomes import build_judge_training_examples
 from preftune.judges.answers import final_answer
 from preftune.judges.judge import CombinedJudge, call_judge, get_judge_input_hashes, open_judge, score_records
 from preftune.judges.principles import label
-from preftune.judges.principles.keeps import PrincipleJudge
+from preftune.judges.principles.scoring import PrincipleJudge
 from preftune.models.scoring import Scoring
 from preftune.sampling.journal import Journal
 from tests import tiny

@@ -13,12 +13,12 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from preftune.cli.api.models import load_reward
+from preftune.api.models import load_reward
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
-from preftune.feedback.app.serve import create_api
 from preftune.judges import reward_server
 from preftune.judges.reward_server import RewardServer
+from preftune.serving.server import create_api
 from tests.servers import nobody, running, serving
 
 RECORDS = [

@@ -13,7 +13,7 @@ from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.evaluation.answers import compute_response_metrics
 from preftune.judges import rules
-from preftune.runs.own_code import register_object
+from preftune.runs.custom_code import register_object
 
 QUESTION = Example("How many?", (), reference_answer="1007")
 

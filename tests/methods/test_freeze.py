@@ -14,11 +14,11 @@ from safetensors.torch import load_file
 from scipy.optimize import minimize
 
 from preftune.config.run import FROZEN_BACKBONE_DEFAULTS
+from preftune.distributed.world import Processes
 from preftune.errors import UserErrors
 from preftune.methods import METHODS
 from preftune.models.policy import RewardModel
-from preftune.runs.distributed import Processes
-from preftune.training import records
+from preftune.training import offline
 from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from tests import tiny
@@ -52,7 +52,7 @@ def test_features_computed_once_give_the_result_of_the_ordinary_loop(
     words = (f"data.path={data}", "data.limit=null", *FEW)
     assert runs.train(runs.command(method, tiny_llama, tmp_path / "once", *words)) == 0
     assert len(list((tmp_path / "once" / "cache").glob("features-*.safetensors"))) == 2
-    monkeypatch.setattr(records, "cache_features", lambda *_: None)
+    monkeypatch.setattr(offline, "cache_features", lambda *_: None)
     assert runs.train(runs.command(method, tiny_llama, tmp_path / "always", *words)) == 0
     once, always = (load_file(tmp_path / name / "final" / "model.safetensors") for name in ("once", "always"))
     for ours, theirs in zip(runs.rows(tmp_path / "once"), runs.rows(tmp_path / "always"), strict=True):

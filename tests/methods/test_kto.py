@@ -22,6 +22,7 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord, build_annotation_fields
 from preftune.data.reasons import describe_reason
 from preftune.data.records import Comparison, Example, Response
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.methods import METHODS
 from preftune.methods.unpaired import (
@@ -33,7 +34,6 @@ from preftune.methods.unpaired import (
 )
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
-from preftune.runs.distributed import Processes
 from preftune.training.reference import LiveReference
 from preftune.training.setup import OfflineSetup, set_up_run, tokenize_for_loss
 from tests import tiny

@@ -24,7 +24,7 @@ from preftune.methods import METHODS, Method, Options, Outputs
 from preftune.methods.responses import keep_ranked
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
-from preftune.training.usable import require_usable_record
+from preftune.training.data_validation import require_usable_record
 from tests import tiny
 from tests.methods.test_laws import Table, assert_same, forests, step
 

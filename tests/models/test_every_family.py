@@ -16,9 +16,9 @@ from transformers import AutoConfig, AutoModelForCausalLM
 import preftune
 from preftune.data.packing.batch import collate
 from preftune.errors import UserError
-from preftune.experiments.export.architectures import ARCHITECTURES
+from preftune.exporting.architectures import ARCHITECTURES
 from preftune.models.load import disable_dropout
-from preftune.training import records
+from preftune.training import offline
 from tests import tiny
 from tests.models.families import small
 from tests.training import runs
@@ -86,14 +86,14 @@ def logprobs(model: Any) -> torch.Tensor:
 def trained(monkeypatch: pytest.MonkeyPatch) -> list[torch.Tensor]:
     """What each model gave at the end of its training, before it was saved."""
     found: list[torch.Tensor] = []
-    save_model: Callable[..., None] = records.save_model
+    save_model: Callable[..., None] = offline.save_model
 
     def remember(model: Any, *arguments: Any) -> None:
         with torch.no_grad():
             found.append(model.eval()(collate([RECORD])))
         save_model(model, *arguments)
 
-    monkeypatch.setattr(records, "save_model", remember)
+    monkeypatch.setattr(offline, "save_model", remember)
     return found
 
 

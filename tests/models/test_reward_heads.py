@@ -22,7 +22,7 @@ from preftune.models.policy import RewardModel
 from preftune.models.save import save_model
 from preftune.models.scoring import SCORING_CONFIG_KEY, Scoring, apply_safety_rule
 from preftune.models.values import compute_response_values, fit_normaliser
-from preftune.runs.other_programs import read_score_formula
+from preftune.runs.usage_examples import read_score_formula
 from tests import tiny
 from tests.training import runs
 

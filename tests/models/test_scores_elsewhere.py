@@ -12,8 +12,8 @@ import pytest
 import torch
 
 import preftune
-from preftune.runs.card import write_model_card
 from preftune.runs.directory import RunDirectory
+from preftune.runs.model_card import write_model_card
 from tests import tiny
 from tests.training import runs
 

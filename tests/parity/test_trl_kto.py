@@ -12,11 +12,11 @@ from torch import Tensor
 
 from preftune.data.formats import read
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.world import Processes
 from preftune.methods import find_method
 from preftune.methods.unpaired import build_mismatched_pairs
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel
-from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner
 from preftune.training.reference import LiveReference
 from tests import tiny

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from preftune.sampling.worker import split_weights
+from preftune.sampling.vllm.worker import split_weights
 from tests.sampling.gloo_group import Receiver
 
 

@@ -21,12 +21,12 @@ from preftune.errors import UserError
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
-from preftune.sampling.cache import LayerKVStore
+from preftune.sampling.chat import UNLIMITED_TOKENS, ChatReply, stream_reply
 from preftune.sampling.engine import LocalEngine, _BatchScheduler, choose_cache_bytes, precast_linear_weights
 from preftune.sampling.journal import Journal, open_partial_journal
+from preftune.sampling.kv_cache import LayerKVStore
 from preftune.sampling.samples import Sample, samples_to_record
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.talk import UNLIMITED_TOKENS, ChatReply, stream_reply
 from tests import tiny
 
 ENDS = frozenset({2, 5, 9, 11, *range(40, 47)})

@@ -18,10 +18,10 @@ from preftune.errors import UserError
 from preftune.models import load
 from preftune.models.policy import LanguageModel
 from preftune.models.save import iter_merged_layer_weights, save_model
-from preftune.runs.http import HttpClient
-from preftune.sampling import transfer
+from preftune.sampling.vllm import transfer
 from preftune.training.online import policy_server
 from preftune.training.online.policy_server import ScratchFolder
+from preftune.utils.http import HttpClient
 from tests import tiny
 from tests.sampling.fake_vllm import Fake
 from tests.sampling.gloo_group import GlooGroup, Receiver
@@ -105,7 +105,7 @@ def test_it_is_in_memory_where_there_is_room(tmp_path: Path, monkeypatch: pytest
 
 @pytest.mark.long
 def test_it_goes_with_an_owner_that_is_killed() -> None:
-    code = "from preftune.training.online.policy_server import Scratch\none = Scratch(0)\nprint(one.path, flush=True)\ninput()"
+    code = "from preftune.training.online.policy_server import ScratchFolder\none = ScratchFolder(0)\nprint(one.path, flush=True)\ninput()"
     with subprocess.Popen(
         [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as owner:

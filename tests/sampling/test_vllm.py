@@ -19,7 +19,6 @@ from preftune.config.rollout import RolloutConfig, VllmConfig
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.errors import UserError
 from preftune.models.policy import LanguageModel
-from preftune.sampling import service
 from preftune.sampling.agreement import (
     LogpAgreement,
     WeightSyncChecker,
@@ -29,7 +28,8 @@ from preftune.sampling.agreement import (
 )
 from preftune.sampling.samples import Sample
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.vllm import VllmSampler, derive_request_seed
+from preftune.sampling.vllm import service
+from preftune.sampling.vllm.engine import VllmSampler, derive_request_seed
 from tests import tiny
 from tests.sampling import fake_vllm
 from tests.sampling.fake_vllm import Fake, hashed, log_softmax, processed

@@ -15,7 +15,7 @@ from preftune.data.records import Message
 from preftune.errors import UserError
 from preftune.models.load import load_tokenizer, locate_model
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.vllm import VllmSampler
+from preftune.sampling.vllm.engine import VllmSampler
 from tests import tiny_images
 from tests.sampling import fake_vllm
 from tests.sampling.fake_vllm import Fake

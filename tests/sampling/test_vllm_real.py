@@ -22,11 +22,11 @@ from preftune.models import load
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
-from preftune.sampling import transfer
 from preftune.sampling.agreement import measure_logp_agreement
 from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams, apply_repetition_penalty
-from preftune.sampling.vllm import VllmSampler
+from preftune.sampling.vllm import transfer
+from preftune.sampling.vllm.engine import VllmSampler
 from tests import tiny, tiny_images
 from tests.sampling import shared_file
 from tests.sampling.gloo_group import GlooGroup

@@ -17,11 +17,11 @@ import torch
 from preftune.config.rollout import VllmConfig
 from preftune.errors import UserError
 from preftune.models.policy import LanguageModel
-from preftune.sampling import launch
 from preftune.sampling.samples import Sample
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.server import VllmProcess
-from preftune.sampling.vllm import VllmSampler
+from preftune.sampling.vllm import launch
+from preftune.sampling.vllm.engine import VllmSampler
+from preftune.sampling.vllm.server import VllmProcess
 from tests import tiny
 from tests.sampling import fake_vllm
 from tests.waiting import NEVER, wait
@@ -138,7 +138,9 @@ def test_it_dies_and_nothing_is_lost_or_doubled(python: str, model: Path, whole:
 def test_one_that_dies_with_weights_of_no_file_does_not_go_on_with_older_ones(
     python: str, model: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("preftune.sampling.service.IpcWeightSender", lambda *_: SimpleNamespace(send=lambda *_: None))
+    monkeypatch.setattr(
+        "preftune.sampling.vllm.service.IpcWeightSender", lambda *_: SimpleNamespace(send=lambda *_: None)
+    )
     with server(python, model, weights="ipc") as one:
         one.services[0].receive({}, torch.float32)
         assert len(drawn(one)) == 16
@@ -151,7 +153,9 @@ def test_one_that_dies_with_weights_of_no_file_does_not_go_on_with_older_ones(
 def test_one_that_dies_with_weights_of_no_file_gets_them_in_files(
     python: str, model: Path, whole: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("preftune.sampling.service.IpcWeightSender", lambda *_: SimpleNamespace(send=lambda *_: None))
+    monkeypatch.setattr(
+        "preftune.sampling.vllm.service.IpcWeightSender", lambda *_: SimpleNamespace(send=lambda *_: None)
+    )
     written = model / "written"
     written.mkdir()
     (written / "fake.json").write_text("{}")
@@ -239,7 +243,7 @@ def test_a_command_s_end_is_told_as_a_shell_tells_it(command: str, code: int, tm
 def test_it_does_not_outlive_a_preftune_that_is_killed(python: str, model: Path) -> None:
     (model / "fake.json").write_text(json.dumps({"child": True, "delay": 5.0}))
     code = (
-        "import torch\nfrom preftune.sampling.vllm import *\n"
+        "import torch\nfrom preftune.sampling.vllm.engine import *\n"
         f"one = VllmServer(VllmConfig(python={python!r}), {str(model)!r}, frozenset(), compute=torch.float32)\n"
         "one.start()\nprint(one.services[0].child.folder, flush=True)\nlist(one.generate([[3]], 1, Sampling(5)))\n"
     )

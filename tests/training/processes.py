@@ -14,7 +14,7 @@ from tests.waiting import NEVER
 _starting_or_reading = threading.Lock()
 """Starting a process reads the exit status of any other that has ended; two threads that read one status at a time make it 255."""
 preload(
-    "preftune.training.records",
+    "preftune.training.offline",
     "preftune.training.online.prepare",
     "preftune.cli.main",
     "preftune.models.cpu.operations",

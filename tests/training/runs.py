@@ -11,7 +11,7 @@ from typing import Any
 
 from preftune.errors import EXIT_NONFINITE, EXIT_USER, NonFiniteError, UserError
 from preftune.runs.metrics import read_metrics
-from preftune.runs.signals import Stopped
+from preftune.utils.signals import Stopped
 from tests.training import processes
 
 BASE = (
@@ -50,8 +50,8 @@ def command(method: str, model: Path, output: Path, *words: str) -> list[str]:
 
 def train(words: list[str]) -> int:
     """The command in this process, without the report after it; 0, or whatever it raises."""
-    from preftune.cli.console import progress_console
-    from preftune.cli.words import resolve_arguments
+    from preftune.cli.common.arguments import resolve_arguments
+    from preftune.cli.common.console import progress_console
     from preftune.training import prepared
 
     name, config = resolve_arguments(words)
@@ -79,10 +79,11 @@ def _child(words: list[str], log: str, trace: str) -> None:
 
 def _trace_failpoints(trace: str) -> None:
     """Append the name of every failpoint passed to the file `trace`, so that a killed process tells how far it came."""
-    from preftune.runs import checkpoint, durable, job, metrics
+    from preftune.runs import checkpoint, job, metrics
     from preftune.training import loop
     from preftune.training.online import judge, rollout, sampler, steps
     from preftune.training.rounds import rounds
+    from preftune.utils import durable
 
     descriptor, failpoint = os.open(trace, os.O_WRONLY | os.O_CREAT | os.O_APPEND), durable.failpoint
 

@@ -13,9 +13,9 @@ from preftune.config import file as configfile
 from preftune.config.run import RunConfig
 from preftune.errors import UserError
 from preftune.methods import find_method
-from preftune.runs.begun import MUTABLE_ON_RESUME, list_explicit_settings, migrate_manifest, restore_original_settings
 from preftune.runs.directory import RunDirectory
 from preftune.runs.manifest import RunManifest, RunSession
+from preftune.runs.resume import MUTABLE_ON_RESUME, list_explicit_settings, migrate_manifest, restore_original_settings
 
 GOOD = ("model=m", "data=d.jsonl")
 

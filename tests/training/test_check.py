@@ -11,8 +11,8 @@ import pytest
 import torch
 
 from preftune.cli.main import resolve_arguments, run
+from preftune.distributed.world import Processes
 from preftune.methods import METHODS
-from preftune.runs.distributed import Processes
 from preftune.training import check
 from preftune.training.setup import OfflineSetup, set_up_run
 from tests import tiny

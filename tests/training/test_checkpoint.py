@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from torch import Tensor
 
 from preftune.errors import NonFiniteError, UserError
-from preftune.runs import checkpoint, durable
+from preftune.runs import checkpoint
 from preftune.runs.checkpoint import (
     Checkpoint,
     get_rng_state,
@@ -30,6 +30,7 @@ from preftune.runs.checkpoint import (
     set_rng_state,
     step_path,
 )
+from preftune.utils import durable
 from tests.training.processes import run
 
 FILES = ("model.safetensors", "optimizer.safetensors", "state.json", "manifest.json")

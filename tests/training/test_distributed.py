@@ -14,10 +14,10 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from preftune.distributed.world import GRADIENT_BUCKET_THRESHOLD, Processes
 from preftune.methods import METHODS
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.runs.distributed import GRADIENT_BUCKET_THRESHOLD, Processes
 from preftune.runs.manifest import read_manifest
 from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer

@@ -17,12 +17,12 @@ from torch import Tensor
 
 from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.world import Processes
 from preftune.errors import NonFiniteError, UserError
 from preftune.methods import METHODS
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.runs.distributed import Processes
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import read_metrics
 from preftune.training.learner import Learner, LearningRateSchedule, StepResult

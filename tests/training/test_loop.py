@@ -73,8 +73,8 @@ def config(output: Path, **more: Any) -> RunConfig:
 
 
 def learner() -> Learner:
+    from preftune.distributed.world import Processes
     from preftune.models.policy import LanguageModel
-    from preftune.runs.distributed import Processes
 
     sft = METHODS["sft"]
     return Learner(sft.loss, sft.options(), LanguageModel(tiny.model()), Processes(torch.device("cpu")), 100)

@@ -11,10 +11,10 @@ import torch
 
 from preftune.cli.main import resolve_arguments, run
 from preftune.data.records import Example, Response
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.methods import METHODS
-from preftune.runs.distributed import Processes
-from preftune.training import setup, usable
+from preftune.training import data_validation, setup
 from tests.training import runs
 from tests.training.runs import command
 from tests.training.test_broken_inputs import GOOD, one_line, pairs
@@ -98,9 +98,9 @@ def test_a_record_that_serves_may_stand_anywhere() -> None:
     bare = Example("p", (Response("a"),), where="d:1")
     method = METHODS["reward"]
     pair = Example("p", (Response("a", rank=1), Response("b", rank=2)))
-    usable.require_usable_record(method, method.options(), [*[bare] * 1500, pair], "d")
+    data_validation.require_usable_record(method, method.options(), [*[bare] * 1500, pair], "d")
     with pytest.raises(UserError, match="d:1: no record has what"):
-        usable.require_usable_record(method, method.options(), [bare] * 1500, "d")
+        data_validation.require_usable_record(method, method.options(), [bare] * 1500, "d")
 
 
 def test_annotators_are_measured_on_training_records_alone(tiny_llama: Path, tmp_path: Path) -> None:

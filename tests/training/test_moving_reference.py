@@ -14,12 +14,12 @@ from torch import Tensor
 
 from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.methods import METHODS
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
-from preftune.runs.distributed import Processes
 from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from preftune.training.reference import LiveReference, MovingReference

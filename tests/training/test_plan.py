@@ -15,6 +15,7 @@ from preftune.config.run import LoraConfig, RunConfig
 from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Message, Response
+from preftune.distributed.world import Processes
 from preftune.errors import UserError, is_out_of_memory
 from preftune.methods import METHODS
 from preftune.models import load
@@ -22,7 +23,6 @@ from preftune.models.cpu import COMPILED
 from preftune.models.load import locate_model
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
-from preftune.runs.distributed import Processes
 from preftune.training import memory
 from preftune.training import plan as module
 from preftune.training.learner import Learner, LearningRateSchedule

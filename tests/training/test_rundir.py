@@ -16,11 +16,11 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from preftune.errors import NonFiniteError, UserError
-from preftune.runs import durable
 from preftune.runs.directory import RunDirectory
 from preftune.runs.manifest import RunManifest, RunSession, config_hash, read_manifest, redact
 from preftune.runs.metrics import MetricsLog, read_metrics
-from preftune.runs.signals import Stopped
+from preftune.utils import durable
+from preftune.utils.signals import Stopped
 from tests.training.processes import run, start
 from tests.waiting import wait
 

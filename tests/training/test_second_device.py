@@ -13,10 +13,10 @@ import torch
 
 from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
+from preftune.distributed.world import Processes
 from preftune.models.lora import merged_state_dict
 from preftune.models.open import open_policy
 from preftune.models.save import iter_merged_layer_weights
-from preftune.runs.distributed import Processes
 from preftune.training.optimizer import make_optimizer
 from tests import second_device as second
 from tests import tiny

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
-from preftune.training.figures import compute_second_half_gain, describe_second_half, describe_second_half_with_advice
-from preftune.training.records import OfflineSteps
+from preftune.training.metrics import compute_second_half_gain, describe_second_half, describe_second_half_with_advice
+from preftune.training.offline import OfflineSteps
 from tests.training import runs
 
 

@@ -14,17 +14,17 @@ from safetensors.torch import load_file
 
 from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.ulysses import SequenceGroup
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
-from preftune.runs.distributed import Processes
-from preftune.runs.sequence import SequenceGroup
+from preftune.training.fsdp import gather_full_model
 from preftune.training.learner import Learner
-from preftune.training.sharding import gather_full_model
 from tests import tiny
 from tests.training import runs
 from tests.training.processes import run_world
 from tests.training.runs import command
 from tests.training.test_distributed import close
-from tests.training.test_sharding import learner
+from tests.training.test_fsdp import learner
 
 HEADS = {
     "llama": {},
@@ -151,7 +151,7 @@ def test_what_cannot_work_is_refused_before_a_model_is_loaded(
 ) -> None:
     from rich.console import Console
 
-    from preftune.cli.words import resolve_arguments
+    from preftune.cli.common.arguments import resolve_arguments
     from preftune.training import prepared, setup
 
     monkeypatch.setattr(setup, "load_distributed_model", None)

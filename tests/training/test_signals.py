@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from preftune.runs.signals import GracefulStop
+from preftune.utils.signals import GracefulStop
 
 CODES = {signal.SIGINT: 130, signal.SIGTERM: 143}
 

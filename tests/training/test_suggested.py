@@ -7,8 +7,8 @@ import json
 import pytest
 
 from preftune.cli.main import run
-from preftune.training import suggested
-from preftune.training.suggested import MODELS, ModelRequirements, suggest_models
+from preftune.training import model_suggestions
+from preftune.training.model_suggestions import MODELS, ModelRequirements, suggest_models
 
 GB = 10**9
 NEEDS = [ModelRequirements(model.name, 600.0 * 3**n, 2**n * GB, 12 * GB) for n, model in enumerate(MODELS)]
@@ -36,7 +36,9 @@ def test_sizes_parameters_and_downloads_belong_together() -> None:
 
     for model in MODELS:
         with torch.device("meta"):
-            whole = AutoModelForCausalLM.from_config(AutoConfig.for_model(**suggested.build_model_config(model)))
+            whole = AutoModelForCausalLM.from_config(
+                AutoConfig.for_model(**model_suggestions.build_model_config(model))
+            )
         assert sum(weight.numel() for weight in whole.parameters()) == model.parameters, model.name
         assert 2 * model.parameters <= model.download < 2.6 * model.parameters, (
             "bf16; some files have the shared embeddings twice"
@@ -47,7 +49,7 @@ def test_the_command_names_three_and_how_to_go_on(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(
-        suggested,
+        model_suggestions,
         "estimate_requirements",
         lambda models: [one for one in NEEDS if one.name in {model.name for model in models}],
     )
@@ -68,5 +70,5 @@ def test_the_command_names_three_and_how_to_go_on(
 
 @pytest.mark.long
 def test_an_ordinary_training_is_measured_without_the_model() -> None:
-    small, large = suggested.estimate_requirements(MODELS[:2])
+    small, large = model_suggestions.estimate_requirements(MODELS[:2])
     assert 0 < small.seconds < large.seconds and MODELS[0].parameters * 4 < small.memory < large.memory

@@ -10,22 +10,22 @@ from typing import Any
 
 import pytest
 
-from preftune.cli.console import progress_console
+from preftune.cli.common.arguments import resolve_arguments
+from preftune.cli.common.console import progress_console
 from preftune.cli.main import run
-from preftune.cli.words import resolve_arguments
 from preftune.config.rollout import EngineName
 from preftune.data.records import Message
 from preftune.errors import UserError
 from preftune.evaluation.reports.page import write_run_report
-from preftune.experiments.quickstart.answers import generate_answers
 from preftune.models import load
 from preftune.models.load import locate_model
 from preftune.models.open import open_policy
-from preftune.runs.card import render_model_card
+from preftune.quickstart.answers import generate_answers
 from preftune.runs.manifest import RunManifest, RunSession, read_manifest
 from preftune.runs.metrics import read_metrics
+from preftune.runs.model_card import render_model_card
 from preftune.training import prepared
-from preftune.training.figures import format_evaluation, format_progress
+from preftune.training.metrics import format_evaluation, format_progress
 from preftune.training.setup import get_context_window
 from tests import tiny
 from tests.data.packing.test_templates import STRICT
@@ -38,7 +38,7 @@ def watched(tiny_llama: Path, tmp_path_factory: pytest.TempPathFactory) -> tuple
     """The folder of a finished run, and what it printed."""
     from rich.console import Console
 
-    from preftune.cli.words import resolve_arguments
+    from preftune.cli.common.arguments import resolve_arguments
     from preftune.training import prepared
 
     output = tmp_path_factory.mktemp("watched") / "dpo"

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli import options
-from preftune.cli.commands import command
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
 from preftune.config.missing import check_paths_exist
 
 

@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from preftune.cli import options
-from preftune.cli.api.head_to_head import compare
-from preftune.cli.commands import command
+from preftune.api.head_to_head import compare
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
 from preftune.config.missing import check_paths_exist
 from preftune.errors import UserError
 from preftune.language import listed, t, use_language
@@ -18,8 +18,8 @@ from preftune.text import read_text
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from preftune.cli.api.before_after import RunComparison
-    from preftune.cli.api.compare import Comparison, ModelAnswers
+    from preftune.api.before_after import RunComparison
+    from preftune.api.compare import Comparison, ModelAnswers
 
 _JUDGE_HELP = (
     "A reward model, a rule or a .yaml file with a judge, which score each answer; "
@@ -72,12 +72,12 @@ def compare_command(
     check_paths_exist(model=models, judge=judge, data=[] if prompts == [HELD_OUT] else prompts)
     if question is not None and not question.is_file():
         raise UserError("no such file", where=str(question))
-    from preftune.cli.api.before_after import compare_before_and_after, is_single_run
-    from preftune.cli.api.compare import collect_answers
-    from preftune.cli.console import print_result
-    from preftune.evaluation.ability import describe_forgetting, read_forgetting_result, suggest_forgetting_remedies
+    from preftune.api.before_after import compare_before_and_after, is_single_run
+    from preftune.api.compare import collect_answers
+    from preftune.cli.common.console import print_result
+    from preftune.evaluation.forgetting import describe_forgetting, read_forgetting_result, suggest_forgetting_remedies
     from preftune.evaluation.reports.versus import write_unjudged_comparison
-    from preftune.judges.invented import summarize_hallucinations
+    from preftune.judges.hallucination import summarize_hallucinations
 
     if documents:
         given["documents"] = documents
@@ -120,7 +120,7 @@ def compare_command(
 
 
 def _print_comparison(comparison: Comparison) -> None:
-    from preftune.cli.console import results_console
+    from preftune.cli.common.console import results_console
 
     with use_language():
         console = results_console(highlight=False)
@@ -137,7 +137,7 @@ def warn_of_degenerate_answers(found: ModelAnswers, *, new: bool) -> list[str]:
     With `new`, the second model is the first one after training, and it is also checked for answers that now all begin
     alike (mode collapse).
     """
-    from preftune.evaluation.texts import count_degenerate, describe_degeneration
+    from preftune.evaluation.degeneration import count_degenerate, describe_degeneration
 
     texts_by_model = []
     for index in range(len(found.names)):
@@ -155,7 +155,7 @@ def warn_of_degenerate_answers(found: ModelAnswers, *, new: bool) -> list[str]:
 
 def describe_run_comparison(result: RunComparison) -> str:
     """Describe what is known about a run before its new answers are judged: its held-out preference accuracy."""
-    from preftune.evaluation.reports.words import format_interval, format_percent
+    from preftune.evaluation.reports.formatting import format_interval, format_percent
 
     lines = []
     if result.left_out:
@@ -190,7 +190,7 @@ def build_win_rate_table(result: Comparison) -> Table:
     from rich.table import Table
     from rich.text import Text
 
-    from preftune.evaluation.reports.words import format_interval, format_percent
+    from preftune.evaluation.reports.formatting import format_interval, format_percent
 
     caption = t("Win rates count a tie as half a win. The interval holds however often you look.")
     rows = Table(box=box.SIMPLE, caption=caption, caption_justify="left")
@@ -212,7 +212,7 @@ def build_elo_table(result: Comparison) -> Table:
     from rich import box
     from rich.table import Table
 
-    from preftune.evaluation.reports.words import format_fixed
+    from preftune.evaluation.reports.formatting import format_fixed
 
     rows = Table(box=box.SIMPLE, caption=t("Models that cannot be told apart share ranks."), caption_justify="left")
     rows.add_column(t("model"))

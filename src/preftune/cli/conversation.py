@@ -12,16 +12,16 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from preftune.cli.api.compare import shorten_model_names
-from preftune.data.facts import Retriever, get_context_sources, open_retriever
+from preftune.api.compare import shorten_model_names
 from preftune.data.images import IMAGE_PLACEHOLDER, IMAGES, open_image
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
-from preftune.judges.backed import replace_if_ungrounded
+from preftune.data.retrieval import Retriever, get_context_sources, open_retriever
+from preftune.judges.groundedness import replace_if_ungrounded
 from preftune.language import t
 from preftune.models.policy import LanguageModel
+from preftune.sampling.chat import load_chat_model, stream_reply
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.talk import load_chat_model, stream_reply
 
 
 @dataclass

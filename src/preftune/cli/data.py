@@ -12,9 +12,9 @@ from rich.panel import Panel
 from rich.table import Table
 from rich.text import Text
 
-from preftune.cli import options
-from preftune.cli.commands import CommandGroup, format_examples
-from preftune.cli.console import results_console
+from preftune.cli.common import options
+from preftune.cli.common.commands import CommandGroup, format_examples
+from preftune.cli.common.console import results_console
 from preftune.data.dataset import SKIP_HINT
 from preftune.data.formats import FORMATS, PROMPT_FORMATS, TARGETS, Dataset, read, read_prompts, write
 from preftune.data.formats.grouping import group_scored_rows

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from preftune.cli import options
-from preftune.cli.api.evaluate import evaluate, require_accuracy_above, require_model_with_accuracy
-from preftune.cli.commands import command
+from preftune.api.evaluate import evaluate, require_accuracy_above, require_model_with_accuracy
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
 from preftune.config.missing import check_paths_exist
-from preftune.evaluation.reports.words import format_interval, format_quantity
+from preftune.evaluation.reports.formatting import format_interval, format_quantity
 from preftune.language import t, use_language
 
 if TYPE_CHECKING:
@@ -48,14 +48,14 @@ def evaluate_command(
     model_path = None if is_non_model_judge(model) else model
     data_paths = () if given["suite"] == "public" else data
     check_paths_exist(model=model_path, data=data_paths)
-    from preftune.cli.console import progress_console, results_console
+    from preftune.cli.common.console import progress_console, results_console
 
     more_than = given.pop("more_than")
     if more_than is not None and not (given["reference"] or given["as_judge"] or given["suite"]):
         require_model_with_accuracy(model)
     report = evaluate(model, data, tools=options.split_tools(tools), **given)
     console = results_console(highlight=False)
-    from preftune.cli.api.evaluation import Evaluation
+    from preftune.api.evaluation import Evaluation
 
     with use_language():
         if isinstance(report, Evaluation):

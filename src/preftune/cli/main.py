@@ -10,8 +10,8 @@ from typing import Annotated, Any
 
 import typer
 
-from preftune.cli.commands import CommandGroup
-from preftune.cli.words import parse_arguments, resolve_arguments
+from preftune.cli.common.arguments import parse_arguments, resolve_arguments
+from preftune.cli.common.commands import CommandGroup
 from preftune.config.foreign import FOREIGN_COMMAND_HINTS
 from preftune.errors import EXIT_NONFINITE, EXIT_SIGINT, EXIT_USER, NonFiniteError, UserError, as_user_error
 from preftune.language import listed, t
@@ -28,16 +28,16 @@ _COMMAND_LOCATIONS = {
     "methods": "preftune.cli.methods:methods",
     "models": "preftune.cli.models:models",
     "data": "preftune.cli.data:app",
-    "runs": "preftune.feedback.commands.runs:app",
+    "runs": "preftune.launch.command:app",
     "recipes": "preftune.cli.recipes:recipes",
     "run": "preftune.cli.pipeline:run_pipeline",
-    "quickstart": "preftune.experiments.quickstart.command:quickstart",
+    "quickstart": "preftune.quickstart.command:quickstart",
     "chat": "preftune.cli.chat:chat",
-    "app": "preftune.feedback.commands.app:app",
-    "feedback": "preftune.feedback.commands:commands",
+    "app": "preftune.app.commands.app:app",
+    "feedback": "preftune.app.commands:commands",
     "sample": "preftune.cli.sample:sample_command",
-    "questions": "preftune.experiments.know.questions:questions_command",
-    "know": "preftune.experiments.know.command:know_command",
+    "questions": "preftune.abstention.questions:questions_command",
+    "know": "preftune.abstention.command:know_command",
     "score": "preftune.cli.score:score_command",
     "revise": "preftune.cli.principles:revise",
     "label": "preftune.cli.principles:label",
@@ -46,11 +46,11 @@ _COMMAND_LOCATIONS = {
     "compare": "preftune.cli.compare:compare_command",
     "overoptimisation": "preftune.experiments.overoptimisation.command:overoptimisation",
     "report": "preftune.cli.report:report",
-    "serve": "preftune.feedback.commands.serve:serve",
-    "export": "preftune.experiments.export.command:export_command",
+    "serve": "preftune.serving.command:serve",
+    "export": "preftune.exporting.command:export_command",
     "push": "preftune.cli.push:push",
 }
-CLUSTER_LAUNCHER = "preftune.experiments.cluster:train_with_ray"
+CLUSTER_LAUNCHER = "preftune.launch.cluster:train_with_ray"
 """The function that `train` calls to launch a run whose config has a `cluster` section."""
 
 app = CommandGroup(
@@ -70,7 +70,7 @@ def _root(
 ) -> None:
     if version:
         from preftune import __version__
-        from preftune.cli.console import print_result
+        from preftune.cli.common.console import print_result
 
         print_result(f"preftune {__version__}")
     elif ctx.invoked_subcommand is None:
@@ -79,8 +79,8 @@ def _root(
 
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code. A user error is printed as one line on stderr."""
-    from preftune.cli.console import print_error, progress_console
-    from preftune.runs.signals import Stopped
+    from preftune.cli.common.console import print_error, progress_console
+    from preftune.utils.signals import Stopped
 
     first, *others = list(sys.argv[1:] if arguments is None else arguments) or [""]
     if first == "help":

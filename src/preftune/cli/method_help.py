@@ -6,7 +6,7 @@ from typing import Any
 
 from typer.core import TyperCommand
 
-from preftune.cli.words import parse_arguments
+from preftune.cli.common.arguments import parse_arguments
 from preftune.errors import UserError
 from preftune.language import t, use_language
 
@@ -53,7 +53,7 @@ def print_method_help(name: str) -> None:
     """Print a method's summary and its main settings."""
     from rich.cells import cell_len, set_cell_size
 
-    from preftune.cli.console import print_result
+    from preftune.cli.common.console import print_result
     from preftune.config.schema import iter_settings
     from preftune.methods import find_method
 

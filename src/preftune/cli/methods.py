@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from preftune import methods as known
-from preftune.cli.commands import command
+from preftune.cli.common.commands import command
 from preftune.language import t
 
 _ARXIV = re.compile(r"\d{4}\.\d{4,5}")
@@ -49,14 +49,14 @@ def escape_table_cell(text: str) -> str:
 @command("preftune methods")
 def methods(markdown: Annotated[bool, typer.Option("--markdown", help="Print the table as Markdown.")] = False) -> None:
     """List the training methods with the data that they need."""
-    from preftune.cli.console import print_result
+    from preftune.cli.common.console import print_result
 
     if markdown:
         print_result(render_methods_table())
         return
     from rich.table import Table
 
-    from preftune.cli.console import results_console
+    from preftune.cli.common.console import results_console
 
     console = results_console(highlight=False)
     for needs, rows in groupby(iter_method_rows(), key=itemgetter(2)):

@@ -9,7 +9,7 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli.commands import command
+from preftune.cli.common.commands import command
 from preftune.language import detect_terminal_language, t, translate_for_terminal
 
 GIB = 2**30
@@ -26,8 +26,8 @@ def models(
     """Suggest three models, by your language, your time and this computer."""
     from rich.table import Column, Table
 
-    from preftune.cli.console import print_result, progress_console, results_console
-    from preftune.training import suggested
+    from preftune.cli.common.console import print_result, progress_console, results_console
+    from preftune.training import model_suggestions
 
     list_all = as_json and not minutes
     interactive = sys.stdin.isatty() and not as_json
@@ -42,13 +42,13 @@ def models(
         )
     language = (language or detect_terminal_language()).strip().lower()[:2]
     minutes = minutes or 30
-    candidates = suggested.list_models_for_language(language)
+    candidates = model_suggestions.list_models_for_language(language)
     with progress_console().status("Measuring this computer"):
-        needs = suggested.estimate_requirements(candidates)
+        needs = model_suggestions.estimate_requirements(candidates)
     if list_all:
         rows = [*zip(candidates, needs, strict=True)]
     else:
-        rows = suggested.suggest_models(language, minutes, needs)
+        rows = model_suggestions.suggest_models(language, minutes, needs)
     if as_json:
         print_result(json.dumps([asdict(model) | asdict(need) for model, need in rows]))
         return
@@ -62,9 +62,15 @@ def models(
     console = results_console()
     console.print(table)
     about = "Time and memory are for {n} comparisons of about {words} words, by DPO with LoRA."
-    console.print(t(about, suggested.COMPARISONS, suggested.WORDS), soft_wrap=True, highlight=False)
+    console.print(t(about, model_suggestions.COMPARISONS, model_suggestions.WORDS), soft_wrap=True, highlight=False)
     console.print(t("Go on with:"), highlight=False)
-    line = ["preftune train dpo", f"model={rows[0][0].name}", "data=YOUR_DATA", "output=runs/mine", *suggested.SETTINGS]
+    line = [
+        "preftune train dpo",
+        f"model={rows[0][0].name}",
+        "data=YOUR_DATA",
+        "output=runs/mine",
+        *model_suggestions.SETTINGS,
+    ]
     console.print(f"  {' '.join(line)}", soft_wrap=True, markup=False, highlight=False)
 
 

@@ -21,14 +21,14 @@ import typer
 from pydantic import Field, model_validator
 from rich.console import Console
 
-from preftune.cli.commands import command
+from preftune.cli.common.commands import command
 from preftune.config import file as configfile
 from preftune.config.file import Section, refuse
 from preftune.config.run import Text
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.runs.directory import FINAL, find_backup_path
-from preftune.runs.durable import file_sha256, write_atomically
+from preftune.utils.durable import file_sha256, write_atomically
 
 STATE_FILE = "pipeline.json"
 """The file that records, for each stage, the hash of its inputs and whether it has finished."""
@@ -207,7 +207,7 @@ def run_pipeline(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File with the stages.", show_default=False)],
 ) -> None:
     """Run a pipeline of training runs and other commands in order. Repeat it to resume; finished stages are skipped."""
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
     from preftune.cli.main import run as run_command
 
     raise typer.Exit(run_stages(load_pipeline(file), run_command, progress_console()))

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from preftune.cli import options
-from preftune.cli.commands import command
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
 from preftune.language import t
 
 if TYPE_CHECKING:
@@ -43,7 +43,7 @@ def revise(
     **reading: Any,
 ) -> None:
     """Have a model critique and revise responses by principles (constitutional AI). A stopped command continues."""
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
     from preftune.config.principles import load_principles
     from preftune.data import formats
     from preftune.errors import UserError
@@ -137,7 +137,7 @@ def label(
     if model is None or principles is None:
         what = "--model is missing" if model is None else "--principles is missing"
         raise UserError(what, fix="Or write --by-people: then no model is asked.")
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
     from preftune.config.principles import load_principles
     from preftune.data import formats
     from preftune.judges.principles.chat import open_chat
@@ -187,7 +187,7 @@ def _write_judge_training_data(
     files: list[str], output: Path, eval_fraction: float | None, reading: dict[str, Any]
 ) -> None:
     """Write the judge's questions with the annotators' choices as answers: training data for an LLM judge."""
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
     from preftune.data import formats
     from preftune.data.held_out import split_examples
     from preftune.errors import UserError
@@ -206,7 +206,7 @@ def _write_judge_training_data(
 
 
 def _read_in_one_process(read: Callable[..., Dataset], files: list[str], **options: Any) -> Dataset:
-    from preftune.runs.distributed import require_one_process
+    from preftune.distributed.world import require_one_process
 
     require_one_process("this command")
     return read(files, **options)
@@ -219,8 +219,8 @@ def _get_annotator_name(model: str) -> str:
 
 def _describe_inputs(data: Dataset, model: str, principles: Path) -> dict[str, Any]:
     """Return the inputs that the answers depend on. Partial results are resumed only if these match."""
-    from preftune.runs.durable import file_sha256
     from preftune.runs.manifest import without_secrets
+    from preftune.utils.durable import file_sha256
 
     address = without_secrets(model.partition(",")[0])
     return {"data": data.sha256, "model": address, "records": len(data.examples), "principles": file_sha256(principles)}

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli.commands import command
+from preftune.cli.common.commands import command
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -21,12 +21,12 @@ def push(
     private: Annotated[bool, typer.Option("--private", help="Make a new repository private.")] = False,
 ) -> None:
     """Upload a final model with its model card to the Hugging Face Hub."""
-    from preftune.cli.console import print_result, progress_console
+    from preftune.cli.common.console import print_result, progress_console
     from preftune.data.held_out import TRAINED_ON_FILE
-    from preftune.runs.card import CARD_FILE, adapt_card_for_hub, resolve_final_model
-    from preftune.runs.hub import suggest_hub_fix
+    from preftune.hub.huggingface import suggest_hub_fix
     from preftune.runs.manifest import without_secrets
-    from preftune.runs.other_programs import read_score_formula
+    from preftune.runs.model_card import CARD_FILE, adapt_card_for_hub, resolve_final_model
+    from preftune.runs.usage_examples import read_score_formula
 
     model = resolve_final_model(folder)
     if not any((model / name).is_file() for name in ("config.json", "adapter_config.json")):

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 import preftune
-from preftune.cli.commands import command
+from preftune.cli.common.commands import command
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -17,7 +17,7 @@ from preftune.language import t
 @command("preftune recipes", "preftune recipes my-recipes")
 def recipes(folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new folder.")] = Path("recipes")) -> None:
     """Write the recipes into a new folder: ready-to-run config files, and principles for `preftune revise`."""
-    from preftune.cli.console import print_result
+    from preftune.cli.common.console import print_result
 
     if folder.exists():
         raise UserError("this exists already", where=str(folder), fix="Name a new folder: preftune recipes FOLDER")

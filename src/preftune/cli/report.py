@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli import options
-from preftune.cli.commands import command
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
 
 
 @command("preftune report runs/dpo", "preftune report runs/dpo runs/ipo runs/simpo --output dpo-family.html")
@@ -23,7 +23,7 @@ def report(
     language: options.Language = None,
 ) -> None:
     """Write the report.html of a run again, or compare several runs on one page."""
-    from preftune.cli.console import print_result
+    from preftune.cli.common.console import print_result
     from preftune.language import use_language
 
     with use_language(language):

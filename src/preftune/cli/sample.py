@@ -6,9 +6,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from preftune.cli import options
-from preftune.cli.api.sampling import converse, sample
-from preftune.cli.commands import command
+from preftune.api.sampling import converse, sample
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
 from preftune.config.missing import check_paths_exist
 from preftune.errors import UserError
 from preftune.language import t
@@ -47,7 +47,7 @@ def sample_command(
     """Sample N responses to each prompt and save them with their log-probabilities. A stopped command continues."""
     check_paths_exist(model=model, data=prompts)
     server = _build_vllm_config(engine, vllm_python, vllm_url, vllm_remote, vllm_argument)
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
 
     converse(
         model,

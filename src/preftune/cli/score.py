@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from preftune.cli import options
-from preftune.cli.api.scoring import score
-from preftune.cli.commands import command
+from preftune.api.scoring import score
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
 from preftune.config.missing import check_paths_exist
 
 
@@ -15,7 +15,7 @@ from preftune.config.missing import check_paths_exist
 def score_command(data: options.Files, output: options.Output, **given: Any) -> None:
     """Add a judge's score to every response. A stopped command continues."""
     check_paths_exist(judge=given["judge"], data=data)
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
 
     score(data, output=output, **given)
     progress_console().print(f"[bold]{output}[/bold]", soft_wrap=True)

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 import numpy as np
 import typer
 
-from preftune.cli import options
-from preftune.cli.commands import CommandGroup, format_examples
-from preftune.cli.console import progress_console
+from preftune.cli.common import options
+from preftune.cli.common.commands import CommandGroup, format_examples
+from preftune.cli.common.console import progress_console
 from preftune.data import formats
 from preftune.data.formats.identity import describe_merge, merge_records_by_prompt
 from preftune.data.records import Example
@@ -166,7 +166,7 @@ def _read_samples(
     files: Sequence[str], output: Path, reading: dict[str, Any], *, merge_by_prompt: bool = True
 ) -> Sequence[Example]:
     """Read the records. With `merge_by_prompt`, rows with the same prompt (from several models, say) are merged."""
-    from preftune.runs.distributed import require_one_process
+    from preftune.distributed.world import require_one_process
 
     require_one_process("preftune select")
     if formats.require_writable_path(output).exists():

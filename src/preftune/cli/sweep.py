@@ -17,11 +17,11 @@ from typing import TYPE_CHECKING, Any
 
 from rich.console import Console
 
-from preftune.cli.api.sweep import make_trial_folder_name, require_held_out_data
-from preftune.cli.words import is_setting, join_flag_values, resolve_arguments
+from preftune.api.sweep import make_trial_folder_name, require_held_out_data
+from preftune.cli.common.arguments import is_setting, join_flag_values, resolve_arguments
 from preftune.errors import EXIT_NONFINITE, EXIT_SIGINT, EXIT_SIGTERM, EXIT_USER, UserError
 from preftune.language import t, use_language
-from preftune.runs.signals import block_sigint
+from preftune.utils.signals import block_sigint
 
 if TYPE_CHECKING:
     from preftune.config.run import RunConfig
@@ -111,9 +111,9 @@ def is_finished(trial: Trial) -> bool:
 
     If in doubt, returns False and leaves the decision to `preftune train`.
     """
-    from preftune.runs.begun import MUTABLE_ON_RESUME, migrate_manifest
     from preftune.runs.directory import FINAL
     from preftune.runs.manifest import RUN_FILE, find_resume_conflicts, read_manifest
+    from preftune.runs.resume import MUTABLE_ON_RESUME, migrate_manifest
 
     run = read_manifest(trial.folder)
     if run is None or run.status != "finished" or not (trial.folder / FINAL).is_dir():
@@ -251,7 +251,7 @@ def report_ranking(folder: Path, every: Sequence[Trial]) -> None:
     """Print the settings with their held-out results, the best first, and write the page that compares the runs."""
     from rich.table import Table
 
-    from preftune.cli.console import print_result, results_console
+    from preftune.cli.common.console import print_result, results_console
     from preftune.evaluation.reports.compare import (
         COMPARISON_FILE,
         SEED_KEY,

@@ -9,9 +9,9 @@ from typing import Annotated, Any
 
 import typer
 
-from preftune.cli.commands import command
+from preftune.cli.common.arguments import parse_arguments, peek_setting, resolve_arguments
+from preftune.cli.common.commands import command
 from preftune.cli.method_help import MethodHelpCommand
-from preftune.cli.words import parse_arguments, peek_setting, resolve_arguments
 from preftune.errors import EXIT_USER
 from preftune.language import t, use_language
 
@@ -37,8 +37,8 @@ _TAKES_SETTINGS: dict[str, Any] = {"cls": MethodHelpCommand, "context_settings":
 def train(words: Words = None) -> None:
     """Train a model, or resume a stopped run."""
     name, config = resolve_arguments(words or [], start=True)
-    from preftune.cli.api.training import measure_forgetting_and_safety, require_safety_test, write_report
-    from preftune.cli.console import progress_console
+    from preftune.api.training import measure_forgetting_and_safety, require_safety_test, write_report
+    from preftune.cli.common.console import progress_console
 
     if config.cluster is not None and "RANK" not in os.environ:
         from preftune.cli.main import CLUSTER_LAUNCHER
@@ -54,7 +54,7 @@ def train(words: Words = None) -> None:
         )
         progress_console().print(line, soft_wrap=True, markup=False)
     from preftune.methods import find_method
-    from preftune.training.usable import validate_data_early
+    from preftune.training.data_validation import validate_data_early
 
     validate_data_early(find_method(name), config)
     require_safety_test(config)
@@ -74,9 +74,9 @@ def train(words: Words = None) -> None:
 def check(words: Words = None) -> None:
     """Check model, data and settings before training. Each line passes or fails with the reason."""
     name, config = resolve_arguments(words or [], start=True)
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
     from preftune.methods import find_method
-    from preftune.training.usable import validate_data_early
+    from preftune.training.data_validation import validate_data_early
 
     validate_data_early(find_method(name), config)
     from preftune.training import prepared
@@ -94,7 +94,7 @@ def plan(
     as_json: Annotated[bool, typer.Option("--json", help="Print it as JSON, for programs.")] = False,
 ) -> None:
     """Estimate a run's memory and time, and find settings that fit: here, or on GPUs given as gpus=8 gpu_memory=80."""
-    from preftune.cli.words import join_flag_values
+    from preftune.cli.common.arguments import join_flag_values
 
     named = {word.lstrip("-").partition("=")[0]: word for word in join_flag_values(words or [])}
     hardware: dict[str, str] = {}
@@ -102,7 +102,7 @@ def plan(
         if key in named:
             hardware[key] = named.pop(key).partition("=")[2]
     name, config = resolve_arguments(list(named.values()), start=True)
-    from preftune.cli.console import results_console
+    from preftune.cli.common.console import results_console
     from preftune.training.plan import forecast_run, parse_machine
     from preftune.training.plan import print_plan as run
 
@@ -110,7 +110,7 @@ def plan(
         import json
         from dataclasses import asdict
 
-        from preftune.cli.console import print_result
+        from preftune.cli.common.console import print_result
 
         estimate = forecast_run(name, config, parse_machine(hardware))
         print_result(json.dumps(asdict(estimate) | {"fits": estimate.fits}))
@@ -127,7 +127,7 @@ def plan(
 )
 def sweep(words: Words = None) -> None:
     """Train once for each combination of settings (key=value,value,...), and rank the runs on held-out records."""
-    from preftune.cli.console import progress_console
+    from preftune.cli.common.console import progress_console
     from preftune.cli.sweep import run_sweep as run
 
     raise typer.Exit(run(words or [], progress_console()))
@@ -144,7 +144,7 @@ def show_config(
     schema: Annotated[bool, typer.Option("--json-schema", help="Print a JSON Schema for editors.")] = False,
 ) -> None:
     """Print a config file with all keys of a method and their defaults, or the complete config of a given run."""
-    from preftune.cli.console import print_result
+    from preftune.cli.common.console import print_result
     from preftune.config import file as configfile
     from preftune.config import schema as configschema
 

@@ -20,7 +20,7 @@ from ruamel.yaml import YAML
 from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, Node, ScalarNode, SequenceNode
 
-from preftune.config import earlier
+from preftune.config import compat
 from preftune.config.explain import Key, SettingPlace, describe_value, explain_validation_errors, find_place, format_key
 from preftune.config.foreign import FOREIGN_SETTING_NAMES
 from preftune.config.missing import check_output_folder, find_missing_files
@@ -171,7 +171,7 @@ class _ConfigSource:
 
         Returns the other tools' keys, mapped to ours.
         """
-        for old, new in earlier.migrate_legacy_settings(self.value, list_setting_keys(kind)).items():
+        for old, new in compat.migrate_legacy_settings(self.value, list_setting_keys(kind)).items():
             self.places |= {
                 (*new, *key[len(old) :]): place for key, place in self.places.items() if key[: len(old)] == old
             }
@@ -350,7 +350,7 @@ def _read_sources(
         else:
             source = _ConfigSource(text, where, 2 + number, partial(_fixed_location, where))
         source.nest_under(tuple(name.split(".")), SettingPlace(where, where, (2 + number, 0, 0)))
-        setting = (earlier.RENAMED_SETTINGS | source.resolve(kind)).get(name, name)
+        setting = (compat.RENAMED_SETTINGS | source.resolve(kind)).get(name, name)
         if setting in given:
             raise UserError(t("`{name}` is given twice, first as '{given}'", setting, given[setting]), where=where)
         given[setting] = word

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli.commands import command
+from preftune.cli.common.commands import command
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -32,7 +32,7 @@ def convert(
     ] = None,
 ) -> None:
     """Convert a config of TRL, LLaMA-Factory, axolotl, ms-swift, OpenRLHF, verl or PaddleNLP. Nothing in OLD is run."""
-    from preftune.cli.console import print_result, progress_console
+    from preftune.cli.common.console import print_result, progress_console
     from preftune.convert import convert_config as run
     from preftune.language import translate_for_terminal
 

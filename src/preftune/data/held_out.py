@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal
 
-from preftune.config.earlier import fill_legacy_defaults
+from preftune.config.compat import fill_legacy_defaults
 from preftune.config.run import DataConfig, RunConfig
 from preftune.data.dataset import Dataset, ReadAs, concatenate_datasets
 from preftune.data.formats import reader
@@ -30,11 +30,11 @@ from preftune.data.prompt_groups import find_questions, first_question
 from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.language import listed, t
-from preftune.runs.begun import ResumeState
-from preftune.runs.card import is_trained_by_preftune
 from preftune.runs.directory import FINAL
-from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import RunManifest, SplitRule, read_manifest
+from preftune.runs.model_card import is_trained_by_preftune
+from preftune.runs.resume import ResumeState
+from preftune.utils.durable import write_atomically
 
 HELD_OUT = "held-out"
 """The value that selects a run's held-out prompts where a file of prompts is expected."""

@@ -18,7 +18,7 @@ from preftune.data.reasons import RowError
 from preftune.data.records import Example, Message
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.packages import import_package
+from preftune.utils.packages import import_package
 
 IMAGE_PLACEHOLDER = "<image>"
 """Image placeholder in a turn's text. The turn's `extra` lists the images in order, as paths or `data:` URLs."""

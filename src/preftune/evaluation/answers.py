@@ -8,8 +8,8 @@ from dataclasses import replace
 import numpy as np
 
 from preftune.data.records import Example, Response
+from preftune.evaluation.degeneration import distinct_n, repetition_rate
 from preftune.evaluation.preferences import Figure, MetricBuilder
-from preftune.evaluation.texts import distinct_n, repetition_rate
 from preftune.judges.answers import final_answer, is_refusal
 from preftune.judges.completion import strip_reasoning
 from preftune.judges.selection import best_of_n_sizes, best_of_n_value, select_by_majority_vote

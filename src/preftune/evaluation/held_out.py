@@ -45,12 +45,12 @@ from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.scoring import Scoring
 from preftune.models.values import Values, compute_response_values, compute_token_values
-from preftune.runs.device import compute_dtype, find_device
 from preftune.runs.manifest import package_versions
-from preftune.runs.progress import meter
-from preftune.runs.signals import Stopped
 from preftune.sampling.journal import Journal
 from preftune.statistics import Estimate, replace_non_finite
+from preftune.utils.device import compute_dtype, find_device
+from preftune.utils.progress import meter
+from preftune.utils.signals import Stopped
 
 ORDER_CHECK_RECORDS = 16
 """Number of records that are scored a second time in reverse order."""

@@ -43,10 +43,10 @@ from preftune.judges.principles.label import compare_in_both_orders
 from preftune.judges.rules import is_non_model_judge
 from preftune.language import t
 from preftune.models import load
-from preftune.runs.redaction import without_secrets
 from preftune.sampling.journal import work_through
 from preftune.sampling.sampling import SamplingParams
 from preftune.statistics import Estimate
+from preftune.utils.redaction import without_secrets
 
 
 def evaluate_model_or_judge(

@@ -8,10 +8,10 @@ from typing import Any
 
 import numpy as np
 
+from preftune.evaluation.degeneration import split_words
 from preftune.evaluation.preferences import Figure, MetricBuilder
-from preftune.evaluation.texts import split_words
-from preftune.runs.packages import import_package
 from preftune.text import count_words
+from preftune.utils.packages import import_package
 
 MIN_REFERENCE_WORDS = 4
 """BLEU compares up to 4-grams. A shorter reference, such as a number, is simply right or wrong."""

@@ -36,7 +36,7 @@ from preftune.evaluation.ratings import (
     encode_groups,
     fit_bradley_terry,
 )
-from preftune.evaluation.reports import words
+from preftune.evaluation.reports import formatting
 from preftune.language import listed, plural, t
 from preftune.statistics import Estimate, accuracy_ci, betting_e_value, holm_correction
 
@@ -89,10 +89,10 @@ class Verdict:
         """Describe which model is better, with the win rate and its interval."""
         result = t(
             "{share} of {n} comparisons (ties count half; {level} interval {between})",
-            share=words.format_percent(self.share.value),
-            n=words.format_number(self.share.n),
+            share=formatting.format_percent(self.share.value),
+            n=formatting.format_number(self.share.n),
             level=f"{self.share.level:.0%}",
-            between=words.format_interval(self.share.low, self.share.high, "accuracy"),
+            between=formatting.format_interval(self.share.low, self.share.high, "accuracy"),
         )
         names = {"first": first, "second": second, "result": result}
         return {
@@ -645,8 +645,8 @@ class RunRanking:
         return self._format(result.value, result.low, result.high)
 
     def _format(self, value: float, low: float | None, high: float | None) -> str:
-        between = words.format_interval(low, high, self.unit)
-        return words.format_quantity(value, self.unit) + (f" ({between})" if between != words.DASH else "")
+        between = formatting.format_interval(low, high, self.unit)
+        return formatting.format_quantity(value, self.unit) + (f" ({between})" if between != formatting.DASH else "")
 
     def sentence(self) -> str:
         """Say which run is best, and whether that may be chance."""

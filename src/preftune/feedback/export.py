@@ -21,16 +21,16 @@ from sqlalchemy import Engine, func, select
 
 from preftune.data import formats, records
 from preftune.data.annotators import AnnotatorRating, estimate_leniency
-from preftune.data.facts import get_context_passages
 from preftune.data.formats.identity import without_retrieved_context
 from preftune.data.formats.reader import resolve_image_paths
 from preftune.data.formats.turns import list_prompt_images
 from preftune.data.records import RETRIEVAL_KEY, Example, Message, Response, SpanLabel, StepLabel
+from preftune.data.retrieval import get_context_passages
 from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
-from preftune.feedback import pictures
+from preftune.feedback import images
+from preftune.feedback.annotation_rows import ANNOTATION_JOIN, IS_COUNTED, Annotation, load_valid_annotations
 from preftune.feedback.database import open_existing_database, snapshot_database
-from preftune.feedback.judgements import ANNOTATION_JOIN, IS_COUNTED, Annotation, load_valid_annotations
 from preftune.feedback.kinds import format_span, iter_pairwise_outcomes, split_steps
 from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX
 from preftune.feedback.schema import tasks
@@ -135,7 +135,7 @@ def aggregate_annotations(
         meta = {**item.meta, **_collect_text_feedback(item_votes), "judgements": [vote.id for vote in item_votes]}
         examples.append(
             Example(
-                pictures.from_stored_prompt(item.prompt),
+                images.from_stored_prompt(item.prompt),
                 responses,
                 id=f"item-{item_id}",
                 comparisons=comparisons,
@@ -193,7 +193,7 @@ def read_project(place: str) -> list[Example]:
         raise UserError("all votes here are about answers of a model that was trained here", where=project, fix=fix)
     if not examples:
         raise UserError("nobody has judged anything here yet", where=project, fix="Open the app: preftune app")
-    pictures.export_images(engine, examples, cache_home())
+    images.export_images(engine, examples, cache_home())
     usable = []
     for example in examples:
         resolved = resolve_image_paths(example, cache_home()) if list_prompt_images(example.prompt) else example
@@ -428,7 +428,7 @@ def write_records(engine: Engine, file: str, *more: str) -> int:
     records, _ = build_training_records(snapshot_database(engine), None, "soft", **{word: True for word in more})
     if records:
         formats.write(records, Path(file))
-        pictures.export_images(engine, records, Path(file).parent)
+        images.export_images(engine, records, Path(file).parent)
     return len(records)
 
 

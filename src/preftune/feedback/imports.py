@@ -12,8 +12,7 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import Connection, Engine, and_, func, insert, select, update
 
-from preftune.feedback.database import locked_transaction, log_event
-from preftune.feedback.judgements import (
+from preftune.feedback.annotation_rows import (
     ANNOTATED_AT,
     ANNOTATION_JOIN,
     DATED_PREFIX,
@@ -22,6 +21,7 @@ from preftune.feedback.judgements import (
     VERDICT,
     Annotation,
 )
+from preftune.feedback.database import locked_transaction, log_event
 from preftune.feedback.new_items import Item, add_task, hash_item, insert_items
 from preftune.feedback.people import create_account
 from preftune.feedback.schema import assignments, items, judgements, persons, tasks

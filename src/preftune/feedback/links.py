@@ -23,8 +23,8 @@ from sqlalchemy import Connection, Engine, Row, insert, select, update
 
 from preftune.errors import UserError
 from preftune.feedback import people
+from preftune.feedback.annotation_rows import ANNOTATED_STATES
 from preftune.feedback.database import get_or_create_random_setting, locked_transaction, log_event, set_setting
-from preftune.feedback.judgements import ANNOTATED_STATES
 from preftune.feedback.person_tasks import get_screening_status, replace_person_tasks
 from preftune.feedback.schema import assignments, events, links, persons, tasks
 

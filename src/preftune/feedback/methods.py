@@ -26,7 +26,7 @@ from preftune.feedback.database import SPLIT_SETTING, get_setting
 from preftune.language import t
 from preftune.methods import METHODS
 from preftune.runs.manifest import SplitRule
-from preftune.training.suggested import SMALL_DATA_SETTINGS, TONE_SETTINGS
+from preftune.training.model_suggestions import SMALL_DATA_SETTINGS, TONE_SETTINGS
 
 LAPTOP_SETTINGS: Mapping[str, str] = {**SMALL_DATA_SETTINGS, "ability_test": "true"}
 FEEDBACK_KINDS = {"dpo": "preferences", "kto": "ratings", "diffusion_dpo": "preferences"}

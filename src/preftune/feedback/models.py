@@ -24,8 +24,14 @@ from preftune.evaluation.ratings import (
     preference_generalizes,
 )
 from preftune.evaluation.verdict import Verdict, assign_ranks, decide_verdict, describe_best_model
+from preftune.feedback.annotation_rows import (
+    ANNOTATION_JOIN,
+    IS_COUNTED,
+    IS_NOT_DELETED,
+    Annotation,
+    load_valid_annotations,
+)
 from preftune.feedback.database import locked_transaction, log_event
-from preftune.feedback.judgements import ANNOTATION_JOIN, IS_COUNTED, IS_NOT_DELETED, Annotation, load_valid_annotations
 from preftune.feedback.kinds import iter_comparable_values, iter_pairwise_outcomes
 from preftune.feedback.progress import TaskProgress, get_task_progress
 from preftune.feedback.schema import items, responses, tasks

@@ -18,8 +18,8 @@ from argon2.exceptions import VerificationError
 from sqlalchemy import ColumnElement, Connection, Engine, Select, and_, delete, func, insert, literal, select, update
 
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import ANNOTATED_STATES, ANNOTATION_JOIN, IS_NEWEST
 from preftune.feedback.database import locked_transaction, log_event
-from preftune.feedback.judgements import ANNOTATED_STATES, ANNOTATION_JOIN, IS_NEWEST
 from preftune.feedback.person_tasks import replace_person_tasks
 from preftune.feedback.queue import set_annotator_counted
 from preftune.feedback.schema import assignments, events, judgements, persons, sessions, tokens

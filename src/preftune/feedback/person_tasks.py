@@ -18,8 +18,8 @@ import numpy as np
 from sqlalchemy import Connection, Engine, Row, delete, func, insert, or_, select
 
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import ANNOTATED_STATES, ANNOTATION_JOIN, IS_NEWEST, IS_NOT_DELETED
 from preftune.feedback.database import build_dialect_insert, locked_transaction, log_event
-from preftune.feedback.judgements import ANNOTATED_STATES, ANNOTATION_JOIN, IS_NEWEST, IS_NOT_DELETED
 from preftune.feedback.kinds import iter_pairwise_outcomes
 from preftune.feedback.schema import (
     IS_GOLD_ITEM,

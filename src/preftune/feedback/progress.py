@@ -11,8 +11,15 @@ from datetime import date, datetime, timedelta
 
 from sqlalchemy import BigInteger, Engine, and_, case, cast, func, select
 
+from preftune.feedback.annotation_rows import (
+    ANNOTATION_JOIN,
+    IMPORTED_PREFIXES,
+    IS_NEWEST,
+    IS_NOT_DELETED,
+    IS_VOTE,
+    VERDICT,
+)
 from preftune.feedback.database import snapshot_database
-from preftune.feedback.judgements import ANNOTATION_JOIN, IMPORTED_PREFIXES, IS_NEWEST, IS_NOT_DELETED, IS_VOTE, VERDICT
 from preftune.feedback.schema import assignments, items, judgements, persons, tasks
 
 SECONDS_PER_DAY = 86400

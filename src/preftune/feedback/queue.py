@@ -30,7 +30,7 @@ from sqlalchemy import (
     update,
 )
 
-from preftune.feedback.judgements import (
+from preftune.feedback.annotation_rows import (
     ADJUDICATED_ITEMS,
     ANNOTATED_STATES,
     ANNOTATION_JOIN,

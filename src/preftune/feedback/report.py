@@ -26,9 +26,9 @@ from preftune.data.annotators import (
     compute_raw_agreement,
 )
 from preftune.evaluation.ratings import Floats
+from preftune.feedback.annotation_rows import ANNOTATION_JOIN, IS_COUNTED, Annotation, load_valid_annotations
 from preftune.feedback.database import get_setting, set_setting, snapshot_database
 from preftune.feedback.export import compute_majority_agreement, compute_reliability_weights
-from preftune.feedback.judgements import ANNOTATION_JOIN, IS_COUNTED, Annotation, load_valid_annotations
 from preftune.feedback.kinds import iter_comparable_values
 from preftune.feedback.models import (
     MODELS_NAMED_EVENT,

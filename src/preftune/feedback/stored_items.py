@@ -11,8 +11,7 @@ from typing import Any, Literal
 from sqlalchemy import ColumnElement, Engine, Row, exists, func, or_, select, update
 
 from preftune.errors import UserError
-from preftune.feedback.database import locked_transaction, log_event, snapshot_database
-from preftune.feedback.judgements import (
+from preftune.feedback.annotation_rows import (
     ANNOTATED_AT,
     ANNOTATED_STATES,
     ANNOTATION_JOIN,
@@ -23,6 +22,7 @@ from preftune.feedback.judgements import (
     build_search_condition,
     load_valid_annotations,
 )
+from preftune.feedback.database import locked_transaction, log_event, snapshot_database
 from preftune.feedback.kinds import iter_pairwise_outcomes
 from preftune.feedback.new_items import ITEM_DELETED_EVENT, ITEM_RESTORED_EVENT
 from preftune.feedback.queue import promote_late_annotations

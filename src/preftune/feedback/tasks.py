@@ -18,8 +18,9 @@ from sqlalchemy import Connection, Engine, and_, func, insert, select, update
 from preftune.data.records import Example
 from preftune.data.tables.models import get_model_name
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import ANNOTATED_STATES, ANNOTATION_JOIN
 from preftune.feedback.database import locked_transaction, log_event, snapshot_database
-from preftune.feedback.judgements import ANNOTATED_STATES, ANNOTATION_JOIN
+from preftune.feedback.images import to_stored_prompt
 from preftune.feedback.kinds import KINDS, check_task_options, compares_identical_responses, get_task_kind
 from preftune.feedback.models import stored_prompt_key
 from preftune.feedback.new_items import (
@@ -30,7 +31,6 @@ from preftune.feedback.new_items import (
     insert_items,
     insert_task,
 )
-from preftune.feedback.pictures import to_stored_prompt
 from preftune.feedback.queue import promote_late_annotations
 from preftune.feedback.schema import assignments, events, guidelines, items, judgements, responses, tasks
 from preftune.language import t

@@ -30,7 +30,8 @@ from preftune.data.tables.questions import ask_about_unused_columns
 from preftune.data.tables.reading import looks_like_a_row
 from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
-from preftune.feedback import pictures
+from preftune.feedback import images
+from preftune.feedback.annotation_rows import Annotation
 from preftune.feedback.column_roles import (
     ColumnQuestion,
     Roles,
@@ -43,7 +44,6 @@ from preftune.feedback.column_roles import (
 from preftune.feedback.importers.answers import AmbiguousAnnotationError
 from preftune.feedback.importers.read import parse_annotation_rows
 from preftune.feedback.importers.settings import SETTINGS_SUFFIXES
-from preftune.feedback.judgements import Annotation
 from preftune.feedback.kinds import KINDS, TEXT_ONLY_KINDS
 from preftune.feedback.new_items import Item
 from preftune.feedback.tasks import examples_to_items, group_for_comparison
@@ -340,7 +340,7 @@ def _load_rows(
     """
     by_file: dict[str, list[SourceRow]] = {}
     problems: dict[str, str] = {}
-    find_image = pictures.make_file_finder(upload.pictures)
+    find_image = images.make_file_finder(upload.pictures)
     data_files = [path for path in files if path.suffix.lower() not in SETTINGS_SUFFIXES]
     are_tables = all(path.suffix.lower() in TABLE_SUFFIXES for path in data_files)
     top = _TableHead()
@@ -358,8 +358,8 @@ def _load_rows(
                 source = open_table_source(path, sheet or None, line)
             else:
                 (source,) = resolve_sources(path)
-            rows = pictures.inline_workbook_images(source.rows(), path, sheet or None, line)
-            by_file[path.name], missing = pictures.resolve_row_images(
+            rows = images.inline_workbook_images(source.rows(), path, sheet or None, line)
+            by_file[path.name], missing = images.resolve_row_images(
                 (SourceRow(where.replace(folder, ""), row) for where, row in rows), find_image, upload.ready
             )
             problems |= missing
@@ -420,7 +420,7 @@ def _parse_rows(
         for name, rows in by_file.items():
             try:
                 source = DataSource(name, lambda rows=rows: iter(rows), lambda: iter(()))  # type: ignore[misc]
-                datasets[name] = pictures.drop_records_with_broken_images(
+                datasets[name] = images.drop_records_with_broken_images(
                     _read_records(source, columns, read_as), image_problems
                 )
             except UserError as error:
@@ -447,7 +447,7 @@ def _parse_rows(
     if not datasets:
         notes += problems.values()
     if not any(example.responses for example in examples):  # explain why the images are missing
-        notes += [pictures.describe_image_problem(reason) for reason in image_problems.values()]
+        notes += [images.describe_image_problem(reason) for reason in image_problems.values()]
     used = {column: field for dataset in datasets.values() for column, field in dataset.account.used.items()}
     left_out = tuple(part for dataset in datasets.values() for part in _summarize_dropped_rows(dataset))
     return ParsedRows(examples, (), left_out, used, tuple(dict.fromkeys(notes)), all_read_as)
@@ -473,6 +473,6 @@ def _summarize_dropped_rows(data: formats.Dataset) -> Iterator[DroppedRows]:
         places = tuple(row.where for row in data.dropped if row.reason == reason)[:_MAX_LOCATIONS]
         # Image problems come with their fix, which can be applied on the same page.
         message = (
-            pictures.describe_image_problem(reason) if reason.endswith("_picture") else formats.REASONS[reason].meaning
+            images.describe_image_problem(reason) if reason.endswith("_picture") else formats.REASONS[reason].meaning
         )
         yield DroppedRows(message, count, places)

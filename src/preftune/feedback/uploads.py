@@ -21,9 +21,9 @@ from preftune.data.formats.file_rows import PROMPT_FILE_SUFFIXES, TEXT_DATA_SUFF
 from preftune.data.formats.files import is_data_name
 from preftune.errors import UserError
 from preftune.feedback.database import get_project_id
+from preftune.feedback.images import IMAGE_SUFFIXES as ENDINGS_OF_PICTURES
+from preftune.feedback.images import IMAGES_FOLDER, build_table_from_image_names
 from preftune.feedback.importers.settings import SETTINGS_SUFFIXES
-from preftune.feedback.pictures import IMAGE_SUFFIXES as ENDINGS_OF_PICTURES
-from preftune.feedback.pictures import IMAGES_FOLDER, build_table_from_image_names
 from preftune.home import cache_home
 from preftune.language import t
 from preftune.text import ENCODINGS, detect_file_encoding

@@ -20,9 +20,7 @@ import numpy as np
 from sqlalchemy import Connection, Engine, Result, Row, exists, func, insert, or_, select, update
 
 from preftune.errors import UserError
-from preftune.feedback.database import locked_transaction, log_event
-from preftune.feedback.guidelines import get_current_guideline
-from preftune.feedback.judgements import (
+from preftune.feedback.annotation_rows import (
     ADJUDICATED_ITEMS,
     ANNOTATED_STATES,
     ASSIGNMENT_JOIN,
@@ -33,6 +31,8 @@ from preftune.feedback.judgements import (
     UNDO_PREFIX,
     VERDICT,
 )
+from preftune.feedback.database import locked_transaction, log_event
+from preftune.feedback.guidelines import get_current_guideline
 from preftune.feedback.kinds import KINDS, Form, ShownItem, compares_identical_responses
 from preftune.feedback.new_items import Item, add_task, hash_item, insert_items
 from preftune.feedback.person_tasks import list_person_tasks

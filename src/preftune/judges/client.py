@@ -31,8 +31,9 @@ from preftune.judges.completion import (
     parse_chat_completion,
 )
 from preftune.language import t
-from preftune.runs.console import progress_console
-from preftune.runs.http import (
+from preftune.runs.manifest import without_secrets
+from preftune.utils.console import progress_console
+from preftune.utils.http import (
     MAX_BACKOFF,
     ConnectionFailed,
     HttpClient,
@@ -43,8 +44,7 @@ from preftune.runs.http import (
     parse_json_or_text,
     retry_delay,
 )
-from preftune.runs.manifest import without_secrets
-from preftune.runs.progress import format_clock
+from preftune.utils.progress import format_clock
 
 MAX_RESPONSE_BYTES = 1 << 22
 """Maximum size of an HTTP response in bytes."""

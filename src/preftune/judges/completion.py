@@ -10,7 +10,7 @@ from enum import Enum
 from typing import Any
 
 from preftune.language import listed, t
-from preftune.runs.http import extract_error_message
+from preftune.utils.http import extract_error_message
 
 # Reasons why a request has no complete answer.
 EMPTY = "empty"

@@ -23,7 +23,7 @@ from preftune.judges.classifier import DecoderRewardJudge, EncoderRewardJudge
 from preftune.judges.completion import summarize_incomplete_replies
 from preftune.judges.endpoint import EndpointJudge
 from preftune.judges.functions import TrlRewardFunction, find_column_names
-from preftune.judges.principles.keeps import PrincipleJudge, open_principle_judges
+from preftune.judges.principles.scoring import PrincipleJudge, open_principle_judges
 from preftune.judges.programs import CheckedTests
 from preftune.judges.reward_server import RewardServer
 from preftune.judges.rules import RULES, bind_rule, is_rule

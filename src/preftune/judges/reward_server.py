@@ -14,13 +14,14 @@ from itertools import chain, groupby
 from typing import Any
 from urllib.parse import urlsplit
 
-from preftune.data.formats.own import to_native_row
+from preftune.data.formats.native import to_native_row
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.judges.endpoint import format_transcript
 from preftune.language import t
 from preftune.models import load
-from preftune.runs.http import (
+from preftune.runs.manifest import without_secrets
+from preftune.utils.http import (
     MAX_BACKOFF,
     HttpClient,
     RequestFailed,
@@ -28,7 +29,6 @@ from preftune.runs.http import (
     parse_json_or_text,
     retry_delay,
 )
-from preftune.runs.manifest import without_secrets
 
 ATTEMPTS = 5
 TIMEOUT = 180.0

@@ -19,10 +19,10 @@ from preftune.errors import UserError
 from preftune.judges.answers import final_answer
 from preftune.judges.completion import strip_reasoning
 from preftune.judges.functions import DIALOGUE, TrlRewardFunction, is_trl_reward_function
-from preftune.judges.invented import ClaimChecker, collect_trusted_texts, load_claim_checker
+from preftune.judges.hallucination import ClaimChecker, collect_trusted_texts, load_claim_checker
 from preftune.judges.programs import passes_tests
 from preftune.language import t
-from preftune.runs.own_code import hash_custom_code, load_custom_object
+from preftune.runs.custom_code import hash_custom_code, load_custom_object
 
 Rule = Callable[..., Any]
 """rule(example, response, **options) -> score, or None if it cannot be scored; or a TRL-style reward function."""

@@ -18,7 +18,7 @@ from preftune.methods import distillation, online, preference, process, ranking,
 from preftune.methods.method import Method, Options
 from preftune.methods.policy_gradient import PolicyGradient
 from preftune.methods.record_loss import Outputs, RecordLoss
-from preftune.runs.own_code import load_custom_object
+from preftune.runs.custom_code import load_custom_object
 
 __all__ = [
     "DPO",
@@ -35,7 +35,7 @@ __all__ = [
 ]
 
 _METHOD_MODULES = (supervised, reward, process, preference, unpaired, ranking, rounds, online, distillation)
-_OUTER_METHOD_MODULES = ("preftune.experiments.images.methods", "preftune.experiments.weak.methods")
+_OUTER_METHOD_MODULES = ("preftune.diffusion.methods", "preftune.experiments.weak.methods")
 """Modules outside the core that define methods."""
 
 
@@ -114,12 +114,12 @@ def find_configured_method(name: str, setting: Callable[[str], Any]) -> Method:
     specs = {key: setting(key) for key in keys}
     for key, spec in specs.items():
         if isinstance(spec, str) and is_code_reference(spec):
-            from preftune.methods import own_functions, own_loss
+            from preftune.methods import custom_functions, custom_loss
 
             customise = {
-                "loss": own_loss.with_custom_loss,
-                "advantages": own_functions.with_custom_advantages,
-                "logits": own_functions.with_custom_logits_processor,
+                "loss": custom_loss.with_custom_loss,
+                "advantages": custom_functions.with_custom_advantages,
+                "logits": custom_functions.with_custom_logits_processor,
             }[key]
             method = customise(method, spec)
     return method

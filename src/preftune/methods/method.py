@@ -40,7 +40,7 @@ class Method:
     """For an offline method: its loss, and which parts of the records it uses."""
     policy_gradient: PolicyGradient | None = None
     """For an online method, which trains on the policy's samples: its advantages and its loss."""
-    prepare: str | Callable[..., Any] = "preftune.training.records:OfflineRun"
+    prepare: str | Callable[..., Any] = "preftune.training.offline:OfflineRun"
     """Prepares and trains a run, given method, config and processes.
 
     A `PreparedRun`, or the `module:name` of one, which is imported lazily.

@@ -12,7 +12,7 @@ from safetensors import safe_open
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.packages import import_package
+from preftune.utils.packages import import_package
 
 ADAPTER_CONFIG_FILE = "adapter_config.json"
 ADAPTER_WEIGHTS_FILE = "adapter_model.safetensors"

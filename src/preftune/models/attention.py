@@ -22,9 +22,9 @@ from torch import Tensor
 from transformers import AttentionInterface, AttentionMaskInterface
 
 from preftune.data.packing.batch import PackedLayout, move_to_device
+from preftune.distributed.ulysses import SequenceGroup
 from preftune.models.cpu import with_cpu_kernel
 from preftune.models.fused import GPUS
-from preftune.runs.sequence import SequenceGroup
 
 PACKED_ATTENTION_NAME = "preftune_tree"
 BLOCK = 128

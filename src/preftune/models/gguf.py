@@ -17,7 +17,7 @@ import transformers
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from preftune.home import cache_home
-from preftune.runs.durable import apply_default_permissions, sync_file
+from preftune.utils.durable import apply_default_permissions, sync_file
 
 MAX_CONVERTED_BYTES = 512 * 2**20
 """Size in bytes of the largest file that is converted: its fp32 weights take up to eight times as much."""

@@ -40,18 +40,18 @@ from preftune.config.model_name import LEGACY_SMALL_MODEL, resolve_hub_id
 from preftune.data.packing.chat import ChatTokenizer, was_trained_on_plain_prompts
 from preftune.data.packing.images import ImageReader
 from preftune.errors import UserError
+from preftune.hub import modelscope
+from preftune.hub.huggingface import download_model
 from preftune.language import t
 from preftune.models import adapters, gguf
 from preftune.models.attention import PACKED_ATTENTION_NAME as PACKED
 from preftune.models.rounding import get_saved_dtype
 from preftune.models.scoring import Scoring, read_scoring, set_score_label
 from preftune.models.vision import is_vision_language_model, load_processor, read_processor_files
-from preftune.runs import modelscope
 from preftune.runs.directory import FINAL
-from preftune.runs.durable import file_sha256
-from preftune.runs.hub import download_model
 from preftune.runs.manifest import without_secrets
 from preftune.text import read_text
+from preftune.utils.durable import file_sha256
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from preftune.models.adapters import BASE_MODEL_FOLDER, is_adapter, untie_adapte
 from preftune.models.fused import scaled_sum
 from preftune.models.load import find_score_head
 from preftune.models.vision import find_non_text_modules
-from preftune.runs.packages import import_package
+from preftune.utils.packages import import_package
 
 _HALF_DTYPES = (torch.bfloat16, torch.float16)
 TensorFactory = Callable[[torch.device | None], Tensor]

@@ -23,7 +23,7 @@ from preftune.models.lora import TensorFactory, lazy_merged_state_dict, merged_s
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.rounding import round_stochastically, write_config_dtype
 from preftune.models.scoring import SCORING_CONFIG_KEY
-from preftune.runs.durable import apply_default_permissions, sync_directory, sync_file
+from preftune.utils.durable import apply_default_permissions, sync_directory, sync_file
 
 
 def save_model(

@@ -1,1 +1,1 @@
-"""The state of a training run on disk: run directory, checkpoints, manifest, metrics and model card."""
+"""Run directories: manifest, checkpoints, metrics, resuming and experiment tracking."""

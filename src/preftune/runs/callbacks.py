@@ -10,7 +10,7 @@ from typing import Any
 
 from preftune.errors import UserError
 from preftune.language import listed, t
-from preftune.runs.own_code import load_custom_object
+from preftune.runs.custom_code import load_custom_object
 
 HOOK_NAMES = ("before_step", "after_step", "after_evaluation", "after_rollout", "at_end")
 """The methods that a callback may define. Each takes a `Moment`."""

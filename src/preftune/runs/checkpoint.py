@@ -26,11 +26,19 @@ import torch
 from safetensors.torch import load_file, save_file
 from torch import Tensor
 
+from preftune.distributed.checkpoint import (
+    SHARD_PREFIX,
+    ShardingLookup,
+    read_shards,
+    shard_like,
+    to_local_tensor,
+    write_shards,
+)
+from preftune.distributed.world import Processes
 from preftune.errors import NonFiniteError, UserError
 from preftune.language import listed, t
-from preftune.runs.device import GPU_TYPES
-from preftune.runs.distributed import Processes
-from preftune.runs.durable import (
+from preftune.utils.device import GPU_TYPES
+from preftune.utils.durable import (
     apply_default_permissions,
     explain_io_errors,
     failpoint,
@@ -38,7 +46,6 @@ from preftune.runs.durable import (
     sync_directory,
     sync_file,
 )
-from preftune.runs.shards import SHARD_PREFIX, ShardingLookup, read_shards, shard_like, to_local_tensor, write_shards
 
 FORMAT_VERSION = 1
 MANIFEST_FILE = "manifest.json"

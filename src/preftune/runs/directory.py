@@ -12,10 +12,10 @@ from typing import BinaryIO, Literal, Self
 
 from preftune.errors import NonFiniteError, UserError
 from preftune.language import listed, t
-from preftune.runs.durable import explain_io_errors, is_locked, write_atomically
 from preftune.runs.manifest import RUN_FILE, RunManifest, RunStatus, find_resume_conflicts, read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsLog
-from preftune.runs.signals import Stopped
+from preftune.utils.durable import explain_io_errors, is_locked, write_atomically
+from preftune.utils.signals import Stopped
 
 ResumeDecision = Literal["fresh", "resume", "finished"]
 ResumeMode = Literal["auto", "never", "require"]

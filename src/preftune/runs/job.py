@@ -15,9 +15,16 @@ import torch
 from rich.console import Console
 
 from preftune.config.run import RunConfig
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
+from preftune.hub.huggingface import get_pinned_commit
 from preftune.language import t
-from preftune.runs.begun import (
+from preftune.runs.callbacks import Callbacks, Moment
+from preftune.runs.checkpoint import saved_steps
+from preftune.runs.directory import CHECKPOINTS, FINAL, RunDirectory
+from preftune.runs.manifest import RUN_FILE, RunManifest, RunSession, SplitRule
+from preftune.runs.metrics import RowKind
+from preftune.runs.resume import (
     COLUMN_SETTINGS,
     MUTABLE_ON_RESUME,
     ResumeState,
@@ -25,16 +32,9 @@ from preftune.runs.begun import (
     list_explicit_settings,
     migrate_manifest,
 )
-from preftune.runs.callbacks import Callbacks, Moment
-from preftune.runs.checkpoint import saved_steps
-from preftune.runs.directory import CHECKPOINTS, FINAL, RunDirectory
-from preftune.runs.distributed import Processes
-from preftune.runs.durable import failpoint
-from preftune.runs.hub import get_pinned_commit
-from preftune.runs.manifest import RUN_FILE, RunManifest, RunSession, SplitRule
-from preftune.runs.metrics import RowKind
-from preftune.runs.signals import NOTHING_SAVED, STOPPING_NOTICE, GracefulStop, Stopped
 from preftune.runs.tracking.trackers import Trackers
+from preftune.utils.durable import failpoint
+from preftune.utils.signals import NOTHING_SAVED, STOPPING_NOTICE, GracefulStop, Stopped
 
 
 class Job:

@@ -16,8 +16,8 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.durable import explain_io_errors
-from preftune.runs.redaction import redact, without_secrets
+from preftune.utils.durable import explain_io_errors
+from preftune.utils.redaction import redact, without_secrets
 from preftune.version import version
 
 RUN_FILE = "run.json"

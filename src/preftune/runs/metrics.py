@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal
 
 from preftune.errors import UserError
-from preftune.runs.durable import explain_io_errors, failpoint, write_atomically
+from preftune.utils.durable import explain_io_errors, failpoint, write_atomically
 
 METRICS_FILE = "metrics.jsonl"
 

@@ -29,11 +29,11 @@ from preftune.models.logprobs import apply_bias_and_softcap
 from preftune.models.policy import LanguageModel, get_language_head
 from preftune.models.positions import use_rope_for_length
 from preftune.models.vision import verify_image_packing
-from preftune.runs.device import float64_device, get_memory_info
-from preftune.sampling.cache import DecodePlan, KVCache, LayerKVStore, PrefillPlan
-from preftune.sampling.own_logits import CustomLogitsProcessor, load_logits_processor
+from preftune.sampling.custom_logits import CustomLogitsProcessor, load_logits_processor
+from preftune.sampling.kv_cache import DecodePlan, KVCache, LayerKVStore, PrefillPlan
 from preftune.sampling.samples import PromptIds, ResponseRequest, RunningSequence, Sample, resolve_response_indices
 from preftune.sampling.sampling import SamplingParams, find_stop_string, make_seeded_uniforms, sample_tokens
+from preftune.utils.device import float64_device, get_memory_info
 
 DEFAULT_CACHE_BYTES = 2 * 10**9
 """Default size of the KV cache."""

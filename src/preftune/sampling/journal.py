@@ -18,8 +18,8 @@ from rich.console import Console
 from preftune.data.formats import require_writable_path
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.progress import meter
-from preftune.runs.signals import GracefulStop, Stopped
+from preftune.utils.progress import meter
+from preftune.utils.signals import GracefulStop, Stopped
 
 ResultT = TypeVar("Made")
 FSYNC_INTERVAL_SECONDS = 2.0

@@ -18,11 +18,11 @@ from preftune.models import load
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
-from preftune.runs.device import CPU
 from preftune.sampling.agreement import describe_agreement, measure_logp_agreement
-from preftune.sampling.draw import Sampler
 from preftune.sampling.engine import LocalEngine, choose_cache_bytes
-from preftune.sampling.vllm import VllmSampler
+from preftune.sampling.next_token import Sampler
+from preftune.sampling.vllm.engine import VllmSampler
+from preftune.utils.device import CPU
 
 
 class GenerationBackend:

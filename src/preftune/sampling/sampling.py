@@ -17,7 +17,7 @@ from torch import Tensor
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.runs.own_code import load_custom_object, select_accepted_settings
+from preftune.runs.custom_code import load_custom_object, select_accepted_settings
 
 CDF_BLOCK_SIZE = 64
 """Number of tokens whose probabilities are summed into one block before the cumulative sum."""

@@ -17,12 +17,12 @@ from torch import Tensor
 from preftune.data.dataset import Dataset
 from preftune.data.packing.batch import Batch, collate, plan_rank_microbatches
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.world import Processes
 from preftune.models import load
 from preftune.models.policy import RewardModel
-from preftune.runs.distributed import Processes
-from preftune.runs.durable import explain_io_errors, write_atomically
-from preftune.runs.progress import meter
 from preftune.training.setup import OfflineSetup
+from preftune.utils.durable import explain_io_errors, write_atomically
+from preftune.utils.progress import meter
 
 UNLIMITED_TOKENS = 2**62
 """Micro-batch token budget when no language model runs in the step."""

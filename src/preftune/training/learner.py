@@ -15,17 +15,17 @@ from torch.distributed.fsdp import FSDPModule
 from preftune.data.packing.batch import Batch, collate, plan_rank_microbatches
 from preftune.data.packing.reduction import Reduction, StepTotals
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.checkpoint import to_full_tensor
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.losses.metrics import Metrics
 from preftune.methods import Outputs, RecordLoss
 from preftune.models.layout import sequence_parallel_unsupported_error
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.runs.device import float64_device
-from preftune.runs.distributed import Processes
-from preftune.runs.shards import to_full_tensor
+from preftune.training.fsdp import free_gathered_weights, is_sharded
 from preftune.training.optimizer import get_optimizer_state, load_optimizer_state
 from preftune.training.reference import MovingReference, Reference, RunningAverage
-from preftune.training.sharding import free_gathered_weights, is_sharded
+from preftune.utils.device import float64_device
 
 
 class Interrupted(Exception):

@@ -16,17 +16,17 @@ from preftune.errors import NonFiniteError, UserError, is_out_of_memory
 from preftune.language import listed, t
 from preftune.runs import checkpoint
 from preftune.runs.callbacks import Moment
-from preftune.runs.card import write_model_card
 from preftune.runs.directory import CHECKPOINTS
-from preftune.runs.durable import failpoint
 from preftune.runs.job import Job
-from preftune.runs.progress import ProgressMeter, meter, peak_memory
+from preftune.runs.model_card import write_model_card
 from preftune.training.check import require_metric
-from preftune.training.figures import format_evaluation, format_progress
 from preftune.training.learner import BaseLearner, Interrupted, LearningRateSchedule, StepResult
+from preftune.training.metrics import format_evaluation, format_progress
 from preftune.training.optimizer import make_optimizer_from_config
 from preftune.training.plan import advise_after_oom
 from preftune.training.setup import abbreviate_list
+from preftune.utils.durable import failpoint
+from preftune.utils.progress import ProgressMeter, meter, peak_memory
 
 
 class StepSource(Protocol):

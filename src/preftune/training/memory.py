@@ -24,6 +24,7 @@ from preftune.config.online import OnlineConfig
 from preftune.config.run import RunConfig
 from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.ulysses import SequenceGroup
 from preftune.methods import find_method
 from preftune.methods.distillation import DistillationConfig
 from preftune.models import logprobs
@@ -32,9 +33,8 @@ from preftune.models.cpu.layers import use_memory_efficient_layers
 from preftune.models.load import ModelSource, locate_model, read_config
 from preftune.models.open import build_meta_model
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.runs.device import CPU, get_memory_info
-from preftune.runs.sequence import SequenceGroup
 from preftune.sampling.engine import choose_cache_bytes
+from preftune.utils.device import CPU, get_memory_info
 
 FP32_BYTES = 4
 NF4_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)

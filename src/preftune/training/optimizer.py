@@ -15,7 +15,7 @@ from torch.optim.adamw import adamw
 
 from preftune.config.run import RunConfig
 from preftune.errors import UserError
-from preftune.runs.packages import import_package
+from preftune.utils.packages import import_package
 
 MOMENT_KEYS = ("exp_avg", "exp_avg_sq")
 QUANTIZATION_BLOCK = 256

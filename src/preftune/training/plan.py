@@ -20,6 +20,7 @@ from preftune.data.held_out import read_splits
 from preftune.data.packing.batch import collate, plan_microbatches
 from preftune.data.packing.order import steps_per_epoch
 from preftune.data.packing.tokenized_record import TokenizedRecord
+from preftune.distributed.world import require_sequence_parallel_divides
 from preftune.errors import UserError
 from preftune.language import plural, t
 from preftune.methods import find_method
@@ -30,10 +31,7 @@ from preftune.models.layout import make_probe_records, require_sequence_parallel
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
 from preftune.models.vision import is_vision_language_model
-from preftune.runs.begun import MUTABLE_ON_RESUME, ResumeState
-from preftune.runs.device import compute_dtype, find_device, get_memory_info
-from preftune.runs.distributed import require_sequence_parallel_divides
-from preftune.runs.progress import format_clock
+from preftune.runs.resume import MUTABLE_ON_RESUME, ResumeState
 from preftune.training.memory import (
     CUDA_RESERVED_BYTES,
     MemoryEstimate,
@@ -43,6 +41,8 @@ from preftune.training.memory import (
     replica_fits,
 )
 from preftune.training.setup import load_training_tokenizer, tokenize_for_loss
+from preftune.utils.device import compute_dtype, find_device, get_memory_info
+from preftune.utils.progress import format_clock
 
 GIB = 2**30
 TINY_MODEL_CONFIG = LlamaConfig(

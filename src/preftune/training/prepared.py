@@ -18,17 +18,17 @@ from preftune.config.file import Section
 from preftune.config.run import RunConfig
 from preftune.data.held_out import TrainingPrompts, choose_split_rule, copy_trained_on
 from preftune.data.records import Example
+from preftune.distributed.world import Processes
 from preftune.language import plural, t
 from preftune.methods import find_configured_method, find_method
 from preftune.methods.method import Method
-from preftune.runs.begun import ResumeState, restore_original_settings
 from preftune.runs.callbacks import Callbacks
-from preftune.runs.device import precision_notices
+from preftune.runs.custom_code import hash_source_file
 from preftune.runs.directory import FINAL
-from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
-from preftune.runs.own_code import hash_source_file
+from preftune.runs.resume import ResumeState, restore_original_settings
 from preftune.training.check import CheckResult, print_check_result
+from preftune.utils.device import precision_notices
 
 
 class PreparedRun(ABC):

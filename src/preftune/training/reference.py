@@ -12,11 +12,11 @@ from torch import Tensor, nn
 
 from preftune.config.run import RunConfig
 from preftune.data.packing.batch import Batch
+from preftune.distributed.checkpoint import to_local_tensor
+from preftune.distributed.world import Processes
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
-from preftune.runs.distributed import Processes
-from preftune.runs.shards import to_local_tensor
-from preftune.training.sharding import is_sharded, load_distributed_model, swap_sharded_weights
+from preftune.training.fsdp import is_sharded, load_distributed_model, swap_sharded_weights
 
 T = TypeVar("T")
 Reference = Callable[[Batch], Tensor]

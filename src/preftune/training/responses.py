@@ -11,15 +11,15 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.runs.directory import RESPONSES_FILE
-from preftune.runs.durable import write_atomically
 from preftune.runs.job import Job
-from preftune.sampling.draw import Sampler
 from preftune.sampling.engine import LocalEngine
+from preftune.sampling.next_token import Sampler
 from preftune.sampling.samples import Sample
 from preftune.sampling.sampling import SamplingParams
 from preftune.training.environments.conversations import ConversationSampler, format_transcript
 from preftune.training.environments.environment import Environment
-from preftune.training.sharding import gather_full_model
+from preftune.training.fsdp import gather_full_model
+from preftune.utils.durable import write_atomically
 
 MAX_NEW_TOKENS = 96
 """Maximum response length. The responses are for reading, not for metrics."""

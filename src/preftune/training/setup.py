@@ -19,6 +19,7 @@ from preftune.data.held_out import Splits, describe_leaks
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import PromptImages
 from preftune.data.records import Example
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.judges.answers import final_answer
 from preftune.language import t
@@ -28,15 +29,14 @@ from preftune.models.layout import require_sequence_parallel_support
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.vision import verify_image_packing
-from preftune.runs.begun import ResumeState
-from preftune.runs.device import compute_dtype, seed_everything
-from preftune.runs.distributed import Processes
+from preftune.runs.resume import ResumeState
+from preftune.training.data_validation import read_method_records
+from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Learner
+from preftune.training.legacy_records import require_same_records, tokenize_for_loss
 from preftune.training.memory import lora_replica_fits
 from preftune.training.reference import RunningAverage, make_reference
-from preftune.training.same_records import require_same_records, tokenize_for_loss
-from preftune.training.sharding import load_distributed_model
-from preftune.training.usable import read_method_records
+from preftune.utils.device import compute_dtype, seed_everything
 
 
 @dataclass

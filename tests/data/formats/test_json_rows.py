@@ -11,7 +11,7 @@ import pandas
 import pytest
 
 from preftune.data.formats import read, read_prompts
-from preftune.data.formats.documents import extract_json_rows
+from preftune.data.formats.json_documents import extract_json_rows
 from preftune.errors import UserError
 from tests.data.formats.shown import records
 

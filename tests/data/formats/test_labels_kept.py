@@ -17,7 +17,7 @@ from preftune.data.formats.files import list_unread_files
 from preftune.data.packing.chat import split_turns
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.training.usable import _placeholder_record
+from preftune.training.data_validation import _placeholder_record
 from tests.data.formats.shown import records, shown
 
 

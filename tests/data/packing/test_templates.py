@@ -17,7 +17,7 @@ from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.reasons import TEMPLATE_REFUSED
 from preftune.data.records import Example, Message, Response, StepLabel
 from preftune.errors import UserError
-from preftune.experiments.export.ollama import infer_turn_frames
+from preftune.exporting.ollama import infer_turn_frames
 from tests import tiny
 
 STRICT = (  # as Gemma 2

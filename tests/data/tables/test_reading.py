@@ -13,9 +13,9 @@ import pytest
 import preftune
 from preftune.data.formats import read
 from preftune.data.formats.order import pairwise_preferences
+from preftune.data.tables.annotators import may_be_person
 from preftune.data.tables.columns import Table, parse_columns_option
 from preftune.data.tables.names import parse_column_name
-from preftune.data.tables.people import may_be_person
 from preftune.errors import UserError
 
 PACKAGE = Path(preftune.__file__).parent

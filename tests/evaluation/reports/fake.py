@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 
 from preftune.language import message_to_json, t
-from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import RUN_FILE, RunManifest, RunSession
 from preftune.runs.metrics import METRICS_FILE, MetricsLog
+from preftune.utils.durable import write_atomically
 
 GIB = 2**30
 

@@ -10,8 +10,8 @@ from preftune.evaluation.reports.compare import rank_by_held_out_results, write_
 from preftune.evaluation.reports.curves import MetricsRow
 from preftune.evaluation.reports.page import write_run_report
 from preftune.evaluation.verdict import RunRanking, RunResult, rank_settings_over_seeds
-from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import RUN_FILE, read_manifest
+from preftune.utils.durable import write_atomically
 from tests.evaluation.reports import fake
 from tests.evaluation.reports.test_charts import lines
 from tests.evaluation.reports.test_page import assert_safe, parsed

@@ -12,7 +12,6 @@ import pytest
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.evaluation.reports.compare import rank_runs, read_runs
-from preftune.evaluation.reports.contents import Metric, ReportSection
 from preftune.evaluation.reports.page import (
     _accuracy_chart,
     link_to_source,
@@ -22,6 +21,7 @@ from preftune.evaluation.reports.page import (
     write_quickstart_report,
     write_run_report,
 )
+from preftune.evaluation.reports.schemas import Metric, ReportSection
 from preftune.evaluation.reports.versus import write_unjudged_comparison
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsLog, read_metrics

@@ -4,8 +4,7 @@ import math
 
 import pytest
 
-from preftune.evaluation.reports.drawings import ComparedImages
-from preftune.evaluation.reports.words import (
+from preftune.evaluation.reports.formatting import (
     format_bytes,
     format_duration,
     format_fixed,
@@ -14,6 +13,7 @@ from preftune.evaluation.reports.words import (
     format_number,
     format_quantity,
 )
+from preftune.evaluation.reports.images import ComparedImages
 
 
 @pytest.mark.parametrize(

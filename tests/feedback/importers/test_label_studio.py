@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import Annotation
 from preftune.feedback.importers.read import ImportedAnnotations, read_annotation_files
-from preftune.feedback.judgements import Annotation
 
 CONFIG = """<View>
   <Pairwise name="better" toName="txt-1,txt-2" leftClass="x" />

@@ -9,7 +9,7 @@ from preftune.data.packing.batch import PackedLayout
 from preftune.models.attention import attention
 from preftune.models.cpu import COMPILED
 from preftune.models.logprobs import token_logprobs
-from preftune.sampling.cache import DecodeRows, decode_attention
+from preftune.sampling.kv_cache import DecodeRows, decode_attention
 
 operations = pytest.importorskip("preftune.models.cpu.operations", reason="numba is not installed")
 BOTH = pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

@@ -12,7 +12,7 @@ import pytest
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 from preftune.judges.functions import DIALOGUE, TrlRewardFunction
-from preftune.runs.own_code import register_object
+from preftune.runs.custom_code import register_object
 from preftune.training.environments.environment import ConversationLimits, Environment, EnvironmentSession
 from tests.waiting import NEVER
 

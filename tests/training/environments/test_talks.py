@@ -12,13 +12,13 @@ from rich.console import Console
 from preftune.data import formats
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Message
-from preftune.runs.signals import GracefulStop
-from preftune.sampling.draw import sample_to_file
+from preftune.sampling.next_token import sample_to_file
 from preftune.sampling.samples import PromptIds, ResponseRequest, Sample, resolve_response_indices
 from preftune.sampling.sampling import SamplingParams
 from preftune.training.environments.conversations import ConversationSampler, format_transcript
 from preftune.training.environments.environment import ConversationLimits, Environment
 from preftune.training.environments.tools import calculator
+from preftune.utils.signals import GracefulStop
 from tests import tiny
 
 TEMPLATE = (

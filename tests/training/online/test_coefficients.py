@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 import torch
 
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.methods import find_method
-from preftune.runs.distributed import Processes
 from preftune.training.online.judge import JudgeSet, RolloutScorer, normalize_scores, update_moments
 from preftune.training.online.phase import initial_coefficients, update_coefficients
 

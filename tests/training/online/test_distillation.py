@@ -19,7 +19,7 @@ from preftune.errors import UserError
 from preftune.methods.distillation import TeacherConfig
 from preftune.models.load import load_tokenizer, locate_model
 from preftune.sampling.agreement import compute_response_logps
-from preftune.training.figures import describe_hint_gain
+from preftune.training.metrics import describe_hint_gain
 from preftune.training.online.distillation import DistillationSteps
 from preftune.training.online.teacher import HINT_LEAK_PATTERN, TeacherContext
 from tests import tiny

@@ -14,7 +14,7 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from preftune.cli.words import resolve_arguments
+from preftune.cli.common.arguments import resolve_arguments
 from preftune.config.online import AlarmConfig, DenseConfig
 from preftune.data.packing.order import epoch_permutation
 from preftune.data.packing.steps import find_segment_ends

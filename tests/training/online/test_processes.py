@@ -10,7 +10,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from preftune.runs.distributed import Processes
+from preftune.distributed.world import Processes
 from preftune.runs.metrics import read_metrics
 from tests.training import runs
 from tests.training.online import small

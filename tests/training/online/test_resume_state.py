@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from preftune.config.run import RunConfig
-from preftune.runs.begun import ResumeState
 from preftune.runs.directory import is_run_locked
+from preftune.runs.resume import ResumeState
 from tests.training.online import small
 
 

@@ -17,17 +17,17 @@ from safetensors.torch import load_file
 
 from preftune.cli.main import resolve_arguments
 from preftune.data.packing.chat import ChatTokenizer
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.experiments.overoptimisation.checkpoints import CheckpointEvaluator
 from preftune.models import save
 from preftune.models.policy import LanguageModel
-from preftune.runs.device import CPU
-from preftune.runs.distributed import Processes
-from preftune.sampling import vllm
+from preftune.sampling.vllm import engine
 from preftune.training.memory import MemoryEstimate
 from preftune.training.online import policy_server
 from preftune.training.online.learner import OnlineLearner
 from preftune.training.online.policy_server import PolicyServer, build_server_arguments
+from preftune.utils.device import CPU
 from tests import tiny
 from tests.sampling.fake_vllm import Fake
 from tests.sampling.served import Served
@@ -91,7 +91,7 @@ def test_a_server_of_its_own_gets_each_policy_once_and_in_its_type(
         assert {x.dtype for x in load_file(folder / "model.safetensors").values() if x.dim() > 1} == {torch.bfloat16}
         written.append(folder)
 
-    monkeypatch.setattr(vllm, "save_model", write)
+    monkeypatch.setattr(engine, "save_model", write)
     words = served(place, Fake(), "lr=3e-2", "precision=bf16", "rollout.vllm.urls=[]", f"rollout.vllm.python={python}")
     assert runs.train(words) == 0
     rows = [row for row in runs.rows(place / "run") if row["kind"] == "train"]

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO, Any, NamedTuple
 
 from preftune.data.formats import cells
-from preftune.data.formats.documents import api_log_to_conversation, extract_json_rows
+from preftune.data.formats.json_documents import api_log_to_conversation, extract_json_rows
 from preftune.data.formats.tools import without_nulls
 from preftune.data.formats.transcripts import parse_text_conversation
 from preftune.data.images import encode_image_object

@@ -27,13 +27,13 @@ from preftune.data.formats.file_rows import (
     to_jsonable,
     value_to_row,
 )
-from preftune.data.formats.own import to_native_row
+from preftune.data.formats.native import to_native_row
 from preftune.data.formats.workbooks import WORKBOOK_SUFFIXES, describe_unread_content, preview_sheet, read_sheet_rows
 from preftune.data.records import Example
 from preftune.errors import UserError
+from preftune.hub import modelscope
+from preftune.hub.huggingface import is_offline, is_reachable, suggest_hub_fix
 from preftune.language import t
-from preftune.runs import modelscope
-from preftune.runs.hub import is_offline, is_reachable, suggest_hub_fix
 
 TABLE_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
 """Files with a header row."""

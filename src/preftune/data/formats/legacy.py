@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from preftune.data.dataset import DroppedRow
-from preftune.data.formats import several
+from preftune.data.formats import multi_response
 from preftune.data.formats.table import Format
 from preftune.data.reasons import RowError
 from preftune.data.records import Example
@@ -57,6 +57,9 @@ def restore_row(row: Any, form: Format) -> Any:
 
 def restore_record(record: Example | DroppedRow, form: Format) -> Example | DroppedRow:
     """Remove the labels of responses in a list, which revision 1 did not read."""
-    if isinstance(record, DroppedRow) or form.parse not in (several.parse_response_list, several.parse_pro):
+    if isinstance(record, DroppedRow) or form.parse not in (
+        multi_response.parse_response_list,
+        multi_response.parse_pro,
+    ):
         return record
     return replace(record, responses=tuple(replace(response, label=None) for response in record.responses))

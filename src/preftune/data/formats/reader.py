@@ -438,7 +438,7 @@ def _relate_records(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_l
 
 def add_retrieved_context(dataset: Dataset, facts: str | Path) -> Dataset:
     """Add the passages retrieved from the documents `facts` to each record's prompt (RAG)."""
-    from preftune.data.facts import open_retriever
+    from preftune.data.retrieval import open_retriever
 
     documents = open_retriever(facts)
     examples = tuple(map(documents.add_context_to_record, dataset.examples))

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from preftune.data.dataset import DroppedRow
-from preftune.data.formats import legacy, several
+from preftune.data.formats import legacy, multi_response
 from preftune.data.formats.table import FIELDS, FORMATS, PROMPT_FORMATS, Format
 from preftune.data.formats.transcripts import find_message_columns, parse_text_conversation
 from preftune.data.reasons import RowError
@@ -378,7 +378,7 @@ class Reading:
             return legacy.restore_row(self._renamed(self.judgements.add_to_row(row)), self.format)
         row = self._renamed(self.judgements.add_to_row(_with_nested(row, annotations.values())))
         if self.format.name == "two-responses" and isinstance(row, Mapping):
-            return several.without_response_metadata(row)
+            return multi_response.without_response_metadata(row)
         return row
 
     def _renamed(self, row: Any) -> Any:

@@ -8,11 +8,11 @@ from itertools import chain
 from typing import Any
 
 from preftune.data.dataset import DroppedRow
-from preftune.data.formats import choices, open_webui, preference, several, single, steps
+from preftune.data.formats import choices, multi_response, open_webui, preference, single_response, steps
 from preftune.data.formats.fields import Row, validate_example
 from preftune.data.formats.identity import record_id
-from preftune.data.formats.own import parse_native_row
-from preftune.data.formats.single import is_chatgpt, parse_chatgpt
+from preftune.data.formats.native import parse_native_row
+from preftune.data.formats.single_response import is_chatgpt, parse_chatgpt
 from preftune.data.formats.transcripts import find_message_columns, parse_text_conversation
 from preftune.data.formats.turn_labels import split_rated_prompts, split_rated_turns
 from preftune.data.formats.turns import list_prompt_images
@@ -172,37 +172,41 @@ _FORMATS = (
         "ultrafeedback",
         "UltraFeedback: K completions rated by aspect",
         ("instruction", "completions"),
-        several.parse_response_list,
+        multi_response.parse_response_list,
     ),
     Format(
         "nemo-rl",
         "NeMo RL: ranked completions",
         ("context", "completions"),
-        several.parse_response_list,
-        shape=several.has_response_objects,
+        multi_response.parse_response_list,
+        shape=multi_response.has_response_objects,
     ),
     Format(
         "generations",
         "chat messages and several replies (distilabel)",
         ("messages", "generations"),
-        several.parse_response_list,
+        multi_response.parse_response_list,
     ),
-    Format("pro", "PRO: prefix, suffix and reward of K responses", ("prefix", "suffix", "reward"), several.parse_pro),
+    Format(
+        "pro", "PRO: prefix, suffix and reward of K responses", ("prefix", "suffix", "reward"), multi_response.parse_pro
+    ),
     Format(
         "kwise",
         "K responses with scores (RRHF, KnowPAT)",
         ("query", "responses"),
-        several.parse_response_list,
+        multi_response.parse_response_list,
         shape=_list_of(str, "responses"),
     ),
     Format(
         "kwise-prompt",
         "the same with `prompt`",
         ("prompt", "responses"),
-        several.parse_response_list,
+        multi_response.parse_response_list,
         shape=_list_of(str, "responses"),
     ),
-    Format("dsp-domains", "DSP: one response for each domain", ("query", "responses"), several.parse_response_list),
+    Format(
+        "dsp-domains", "DSP: one response for each domain", ("query", "responses"), multi_response.parse_response_list
+    ),
     Format(
         "multiple-choice",
         "answers to choose from (BIG-bench, MMLU, ARC)",
@@ -214,21 +218,21 @@ _FORMATS = (
         "text-score",
         "K transcripts with scores (DSP, WebGPT)",
         ("text", "score"),
-        several.parse_scored_transcripts,
+        multi_response.parse_scored_transcripts,
         shape=_list_of(str, "text"),
     ),
     Format(
         "oasst",
         "Open Assistant: ranked replies to a first message",
         ("prompt",),
-        several.parse_oasst,
+        multi_response.parse_oasst,
         shape=lambda row: isinstance(row["prompt"], Mapping) and isinstance(row["prompt"].get("replies"), list),
     ),
     Format(
         "paddlenlp-preference",
         "PaddleNLP pairs",
         ("src", "tgt", "response", "sort"),
-        several.parse_paddlenlp_preference,
+        multi_response.parse_paddlenlp_preference,
     ),
     Format("sharegpt-preference", "ShareGPT pairs", ("conversations", *_PAIR), preference.parse_chat_preference),
     Format(
@@ -249,8 +253,8 @@ _FORMATS = (
         "numbered-preference",
         "one chosen and several rejected responses",
         (),
-        several.parse_numbered_preference,
-        shape=several.has_numbered_rejections,
+        multi_response.parse_numbered_preference,
+        shape=multi_response.has_numbered_rejections,
     ),
     Format("alpaca-preference", "Alpaca pairs", ("instruction", *_PAIR), preference.parse_alpaca_preference),
     Format("trl-preference", "TRL pairs, explicit prompt", ("prompt", *_PAIR), preference.parse_trl_preference),
@@ -266,53 +270,65 @@ _FORMATS = (
         "hh",
         "Anthropic HH transcripts",
         _PAIR,
-        several.parse_hh,
+        multi_response.parse_hh,
         unlike=_PROMPTS,
         shape=lambda row: all(isinstance(row[name], str | None) for name in _PAIR),
     ),
-    Format("arena", "Chatbot Arena: two conversations and the winner", (), several.parse_arena, layouts=several.ARENA),
+    Format(
+        "arena",
+        "Chatbot Arena: two conversations and the winner",
+        (),
+        multi_response.parse_arena,
+        layouts=multi_response.ARENA,
+    ),
     Format(
         "nectar",
         "a list of answers with their ranks or scores (Nectar)",
         (),
-        several.parse_response_list,
+        multi_response.parse_response_list,
         unlike=("response", "completion", "answer", "output", *_PAIR),
-        shape=several.has_response_objects,
+        shape=multi_response.has_response_objects,
     ),
     Format(
         "webgpt",
         "WebGPT: two answers with scores",
         ("question", "answer_0", "answer_1", "score_0", "score_1"),
-        several.parse_webgpt,
+        multi_response.parse_webgpt,
     ),
     Format(
         "summaries",
         "OpenAI: two summaries and the better one",
         ("info", "summaries", "choice"),
-        several.parse_summary_comparison,
+        multi_response.parse_summary_comparison,
     ),
     Format(
         "prodigy",
         "Prodigy: accepted and rejected responses",
         ("answer",),
-        several.parse_prodigy,
-        shape=several.is_prodigy,
+        multi_response.parse_prodigy,
+        shape=multi_response.is_prodigy,
     ),
-    Format("two-responses", "two responses and which is better", (), several.parse_comparison, layouts=several.LAYOUTS),
+    Format(
+        "two-responses",
+        "two responses and which is better",
+        (),
+        multi_response.parse_comparison,
+        layouts=multi_response.LAYOUTS,
+    ),
     Format(
         "ratings",
         "HelpSteer: one response rated by attribute",
         ("prompt", "response", "helpfulness"),
-        several.parse_helpsteer_ratings,
+        multi_response.parse_helpsteer_ratings,
     ),
     Format(
         "trl-unpaired",
         "TRL unpaired preference (KTO)",
         ("prompt", "completion", "label"),
-        lambda row: single.parse_trl_completion(row, ("label",)),
+        lambda row: single_response.parse_trl_completion(row, ("label",)),
         shape=lambda row: not isinstance(row["label"], dict | list),
     ),
-    Format("trl-completion", "TRL prompt-completion", ("prompt", "completion"), single.parse_trl_completion),
+    Format("trl-completion", "TRL prompt-completion", ("prompt", "completion"), single_response.parse_trl_completion),
     Format(
         "open-webui",
         "chats or feedback exported from Open WebUI",
@@ -321,21 +337,23 @@ _FORMATS = (
         shape=open_webui.is_export,
         split=open_webui.parse_all,
     ),
-    Format("sharegpt", "ShareGPT conversations", ("conversations",), single.parse_chat, split=split_rated_turns),
+    Format(
+        "sharegpt", "ShareGPT conversations", ("conversations",), single_response.parse_chat, split=split_rated_turns
+    ),
     Format(
         "messages-response",
         "chat messages and the reply (distilabel)",
         ("messages",),
-        single.parse_messages_with_response,
-        shape=single.has_separate_response,
+        single_response.parse_messages_with_response,
+        shape=single_response.has_separate_response,
     ),
-    Format("messages", "chat messages", ("messages",), single.parse_chat, split=split_rated_turns),
+    Format("messages", "chat messages", ("messages",), single_response.parse_chat, split=split_rated_turns),
     Format("chatgpt", "conversations exported from ChatGPT", ("mapping",), parse_chatgpt, shape=is_chatgpt),
     Format(
         "gemini",
         "Gemini's messages",
         ("contents",),
-        single.parse_gemini,
+        single_response.parse_gemini,
         shape=_list_of(dict, "contents"),
         split=split_rated_turns,
     ),
@@ -343,7 +361,7 @@ _FORMATS = (
         "text",
         "a whole conversation in one text (Alpaca, Guanaco, ChatML)",
         ("text",),
-        single.parse_conversation_text,
+        single_response.parse_conversation_text,
         shape=lambda row: (
             isinstance(row["text"], str)
             and not isinstance(row.get("label"), list)
@@ -354,23 +372,23 @@ _FORMATS = (
         "plain-text",
         "text to learn as it is (continued pretraining)",
         ("text",),
-        single.parse_plain_text,
+        single_response.parse_plain_text,
         unlike=(*_ANNOTATION_COLUMNS, "role", *_PROMPTS, *_RESPONSES),
         prompts=False,
         shape=lambda row: isinstance(row["text"], str | None) and find_message_columns(row) is None,
     ),
-    Format("alpaca", "Alpaca instructions", ("instruction", "output"), single.parse_alpaca),
-    Format("paddlenlp", "PaddleNLP SFT data", ("src", "tgt"), single.parse_paddlenlp),
-    Format("advertisegen", "AdvertiseGen", ("content", "summary"), single.parse_advertise_gen),
+    Format("alpaca", "Alpaca instructions", ("instruction", "output"), single_response.parse_alpaca),
+    Format("paddlenlp", "PaddleNLP SFT data", ("src", "tgt"), single_response.parse_paddlenlp),
+    Format("advertisegen", "AdvertiseGen", ("content", "summary"), single_response.parse_advertise_gen),
     Format(
         "question-answer",
         "worked answers (GSM8K)",
         ("question", "answer"),
-        single.parse_question_answer,
+        single_response.parse_question_answer,
         shape=lambda row: (
             isinstance(row["question"], str | list | None)
             and not isinstance(row["answer"], Mapping)
-            and not (single.has_worked_solution(row) or choices.has_answer_key(row))
+            and not (single_response.has_worked_solution(row) or choices.has_answer_key(row))
         ),
     ),
 )
@@ -396,7 +414,7 @@ _PROMPT_FORMATS = (
         "prompts",
         "prompts without responses",
         ("prompt",),
-        single.parse_prompt,
+        single_response.parse_prompt,
         unlike=_RESPONSES,
         shape=lambda row: not choices.has_answer_key(row),
     ),
@@ -404,7 +422,7 @@ _PROMPT_FORMATS = (
         "prompts-messages",
         "chat messages",
         ("messages",),
-        single.parse_chat_prompt,
+        single_response.parse_chat_prompt,
         unlike=_PAIR,
         shape=lambda row: not preference.is_swift_preference(row),
         split=split_rated_prompts,
@@ -413,7 +431,7 @@ _PROMPT_FORMATS = (
         "prompts-sharegpt",
         "ShareGPT conversations",
         ("conversations",),
-        single.parse_chat_prompt,
+        single_response.parse_chat_prompt,
         unlike=_PAIR,
         split=split_rated_prompts,
     ),
@@ -421,14 +439,14 @@ _PROMPT_FORMATS = (
         "prompts-alpaca",
         "instructions without responses",
         ("instruction",),
-        single.parse_prompt,
+        single_response.parse_prompt,
         unlike=(*_RESPONSES, "answer"),
     ),
     Format(
         "prompts-question",
         "questions without answers",
         ("question",),
-        single.parse_prompt,
+        single_response.parse_prompt,
         unlike=(*_RESPONSES, "answer"),
         shape=lambda row: not choices.has_answer_key(row),
     ),

@@ -10,8 +10,8 @@ from typing import Any
 
 from preftune.data.dataset import ColumnUsage
 from preftune.data.formats.file_rows import SourceRow
+from preftune.data.formats.multi_response import find_unread_oasst_labels
 from preftune.data.formats.recognise import Reading
-from preftune.data.formats.several import find_unread_oasst_labels
 from preftune.data.formats.turn_labels import find_unread_feedback, is_feedback_name, iter_feedback_fields
 from preftune.data.tables.columns import Table
 from preftune.data.tables.judgements import AnnotationColumns, find_response_annotations

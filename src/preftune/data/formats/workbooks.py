@@ -14,9 +14,9 @@ from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
 from preftune.data.formats import cells
+from preftune.data.formats.excel_numbers import read_formatted_numbers
 from preftune.data.formats.file_rows import LARGEST_WHOLE, SourceRow, validate_row
 from preftune.data.formats.recognise import detect_reading, is_known_column
-from preftune.data.formats.shown import read_formatted_numbers
 from preftune.data.reasons import RowError
 from preftune.errors import UserError
 from preftune.language import plural, t

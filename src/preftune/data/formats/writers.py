@@ -17,8 +17,8 @@ from typing import Any, Literal
 from preftune.data.dataset import DroppedRow
 from preftune.data.formats.grouping import find_best_responses, group_scored_rows, is_outscored, single_score
 from preftune.data.formats.identity import describe_merge, record_id
+from preftune.data.formats.native import to_native_row
 from preftune.data.formats.order import strict_pairs
-from preftune.data.formats.own import to_native_row
 from preftune.data.formats.recognise import detect_format
 from preftune.data.formats.table import FORMATS
 from preftune.data.formats.turns import list_prompt_images
@@ -26,7 +26,7 @@ from preftune.data.images import IMAGES
 from preftune.data.records import RETRIEVAL_KEY, Comparison, Example, Message, Response
 from preftune.errors import UserError
 from preftune.language import listed, t
-from preftune.runs.durable import explain_io_errors, write_atomically
+from preftune.utils.durable import explain_io_errors, write_atomically
 
 # --- from a record to a row of another format -------------------------------------------------------------------------
 

@@ -19,8 +19,8 @@ from torch import Tensor
 from preftune.data.packing.images import BatchImages
 from preftune.data.packing.reduction import Reduction, StepTotals, by_token
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.runs.device import float64_device as exact_device
-from preftune.runs.sequence import SequenceGroup
+from preftune.distributed.ulysses import SequenceGroup
+from preftune.utils.device import float64_device as exact_device
 
 MIN_SHARED_PREFIX = 8
 """Minimum length in tokens of a shared prefix. Sharing a shorter one costs more time than it saves."""

@@ -29,7 +29,7 @@ from preftune.config.choices import OnError, SystemTurns
 from preftune.data.dataset import SKIP_HINT, Dataset, DroppedRow, may_drop_rows
 from preftune.data.formats.turns import list_prompt_images
 from preftune.data.images import BrokenImageError
-from preftune.data.packing import thoughts
+from preftune.data.packing import reasoning
 from preftune.data.packing.control import ControlTokens
 from preftune.data.packing.images import ImageReader, PromptImages, PromptTokens
 from preftune.data.packing.steps import align_step_labels
@@ -53,8 +53,8 @@ from preftune.data.records import Example, Message, Response
 from preftune.data.tables.values import IMAGE_FILE_NAME
 from preftune.errors import UserError
 from preftune.language import listed, t
-from preftune.runs.card import is_trained_by_preftune
 from preftune.runs.manifest import read_manifest
+from preftune.runs.model_card import is_trained_by_preftune
 from preftune.text import strip_partial_character
 
 log = logging.getLogger(__name__)
@@ -127,7 +127,7 @@ class ChatTokenizer:
         # Some models don't mark the tokens that open a turn as special. Only the first token of the generation prompt
         # is taken, because <think> may follow, and responses contain that too.
         control = special | {*before, *between[:1]} | (self.turn_ends & added.keys())
-        control -= {index for index in control if thoughts.is_reasoning_tag(added[index].content)}
+        control -= {index for index in control if reasoning.is_reasoning_tag(added[index].content)}
         self._control = ControlTokens(tokenizer, (added[index].content for index in control))
         self.template = ChatTemplate(tokenizer, self._control.hide)
         if system == "join":
@@ -493,10 +493,10 @@ class ChatTokenizer:
         turns = self.as_turns(example.prompt)
         text = self._render(turns, example.tools)
         has_reasoning = any(
-            thoughts.starts_with_reasoning(response.text) or self.template.writes(response)
+            reasoning.starts_with_reasoning(response.text) or self.template.writes(response)
             for response in example.responses
         )
-        if has_reasoning and not isinstance(turns, str) and thoughts.ends_with_closed_reasoning(text):
+        if has_reasoning and not isinstance(turns, str) and reasoning.ends_with_closed_reasoning(text):
             text = self.template.prompt(turns, example.tools, thinking=True)
         return text, [self._render_response(example, turns, text, response) for response in example.responses]
 
@@ -512,7 +512,7 @@ class ChatTokenizer:
         if not isinstance(turns, str):
             if isinstance(example.prompt, str):
                 body = body.removeprefix(" ")  # responses to plain text begin with a space
-            body = self._lead + thoughts.align_reasoning_tags(text, body, finished=response.finished)
+            body = self._lead + reasoning.align_reasoning_tags(text, body, finished=response.finished)
         return self._control.hide(body)
 
     def decode_sample(self, prompt: str | Sequence[Message], ids: Sequence[int], end: int | None = None) -> str:

@@ -9,7 +9,7 @@ from typing import Literal
 
 import numpy as np
 
-from preftune.data.packing.thoughts import leading_reasoning_tag
+from preftune.data.packing.reasoning import leading_reasoning_tag
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Response, StepLabel
 from preftune.errors import UserError

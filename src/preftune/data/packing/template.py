@@ -9,7 +9,7 @@ from functools import cache, cached_property
 from typing import Any
 
 from preftune.data.images import IMAGES, to_content_parts
-from preftune.data.packing import thoughts
+from preftune.data.packing import reasoning
 from preftune.data.records import RETRIEVAL_KEY, Message, Response
 from preftune.errors import UserError
 from preftune.language import t
@@ -171,7 +171,7 @@ class ChatTemplate:
         hidden = [key for key in _REASONING_KEYS if response.extra.get(key) and not self.shows_reasoning(key)]
         if not hidden or "tool_calls" in response.extra:
             return response
-        text = thoughts.join_reasoning_and_answer(str(response.extra[hidden[0]]), response.text)
+        text = reasoning.join_reasoning_and_answer(str(response.extra[hidden[0]]), response.text)
         extra = {key: value for key, value in response.extra.items() if key not in hidden}
         return replace(response, text=text, extra=extra)
 
@@ -195,7 +195,7 @@ class ChatTemplate:
             raise ChatTemplateError(
                 "the chat template changes the prompt when a response with a tool call or reasoning follows", _FIX
             )
-        return thoughts.align_reasoning_tags(prompt, full[common:].rstrip(), finished=True)
+        return reasoning.align_reasoning_tags(prompt, full[common:].rstrip(), finished=True)
 
     def error(self, refused: ChatTemplateError) -> UserError:
         """Convert a template error to a `UserError` that names the turn and the fix."""

@@ -10,6 +10,7 @@ from itertools import filterfalse, takewhile
 from typing import Any
 
 from preftune.data.reasons import RowError
+from preftune.data.tables.annotators import may_be_person
 from preftune.data.tables.columns import Table
 from preftune.data.tables.names import (
     ColumnName,
@@ -21,7 +22,6 @@ from preftune.data.tables.names import (
     without_notes,
     word_meanings,
 )
-from preftune.data.tables.people import may_be_person
 from preftune.data.tables.values import (
     RatingScale,
     describe_scales,

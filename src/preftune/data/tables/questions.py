@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Self
 
+from preftune.data.tables.annotators import find_per_annotator_columns
 from preftune.data.tables.columns import PROMPT_FIELDS, Columns, Table, format_columns_option
 from preftune.data.tables.names import LETTERS, ColumnName, normalise_name, word_meanings
-from preftune.data.tables.people import find_per_annotator_columns
 from preftune.data.tables.values import detect_scale, is_boolean, is_lower_better, number_or_none
 from preftune.data.tables.verdicts import names_a_response
 from preftune.language import Message, t

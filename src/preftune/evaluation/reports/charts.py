@@ -24,7 +24,7 @@ from matplotlib.figure import Figure
 from matplotlib.layout_engine import TightLayoutEngine
 from matplotlib.ticker import Formatter, FuncFormatter, MaxNLocator
 
-from preftune.evaluation.reports.words import format_number
+from preftune.evaluation.reports.formatting import format_number
 from preftune.language import t
 
 Numbers = Sequence[float | None]

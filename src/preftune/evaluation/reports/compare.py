@@ -12,7 +12,7 @@ from typing import Any
 
 from preftune.data.held_out import fingerprint_split
 from preftune.errors import UserError
-from preftune.evaluation.reports import words
+from preftune.evaluation.reports import formatting
 from preftune.evaluation.reports.charts import Series, render_line_chart, render_sweep_chart
 from preftune.evaluation.reports.curves import (
     COMMON_CURVES,
@@ -144,7 +144,7 @@ def _settings_table(runs: Sequence[ComparedRun]) -> dict[str, list[str]]:
     """Return every setting with its value in each run."""
     per_run = [run.settings for run in runs]
     keys = dict.fromkeys(key for settings in per_run for key in settings)
-    return {key: [settings.get(key, words.DASH) for settings in per_run] for key in keys}
+    return {key: [settings.get(key, formatting.DASH) for settings in per_run] for key in keys}
 
 
 def read_runs(folders: Sequence[Path]) -> list[ComparedRun]:
@@ -169,7 +169,7 @@ def rank_settings(runs: Sequence[ComparedRun]) -> tuple[RunRanking | None, dict[
             varying.add(key)
 
     def settings_label(run: ComparedRun) -> str:
-        return ", ".join(f"{key}={run.settings.get(key, words.DASH)}" for key in sorted(varying)) or t("all runs")
+        return ", ".join(f"{key}={run.settings.get(key, formatting.DASH)}" for key in sorted(varying)) or t("all runs")
 
     label_and_seed = {run.name: (settings_label(run), run.settings.get(SEED_KEY, "")) for run in runs}
     labels = {label for label, _ in label_and_seed.values()}
@@ -291,7 +291,7 @@ def _render_over_settings(
         low, high = zip(*(ranked.ends(points[x]) for x in positions), strict=True)
         means = [points[x].value for x in positions]
         series.append(Series(name, positions, scaled(means), scaled(low), scaled(high)))
-    title = words.format_metric_title(ranked.metric)
+    title = formatting.format_metric_title(ranked.metric)
     return render_sweep_chart(
         series, choices, title=title, x_label=key, y_label=f"{title}, %" if scale == 100 else title
     )
@@ -317,7 +317,7 @@ def _short_names(folders: Sequence[Path]) -> list[str]:
     parts = [folder.resolve().parts for folder in folders]
     if len(set(parts)) < len(parts):
         raise UserError("a run is given twice", fix="Give different runs.")
-    return words.shortest_distinct_suffixes(parts)
+    return formatting.shortest_distinct_suffixes(parts)
 
 
 def _summarize_run(run: ComparedRun) -> dict[str, str]:
@@ -327,9 +327,9 @@ def _summarize_run(run: ComparedRun) -> dict[str, str]:
         "name": run.name,
         "method": run.manifest.method,
         "status": run.manifest.status,
-        "steps": words.format_number(max((row["step"] for row in run.rows), default=None)),
-        "time": words.format_duration(sum(seconds) if seconds else None),
-        "result": " ".join(f"{name} {value}" for name, value in result.items()) or words.DASH,
+        "steps": formatting.format_number(max((row["step"] for row in run.rows), default=None)),
+        "time": formatting.format_duration(sum(seconds) if seconds else None),
+        "result": " ".join(f"{name} {value}" for name, value in result.items()) or formatting.DASH,
     }
 
 
@@ -350,7 +350,8 @@ def _metric_charts(runs: Sequence[ComparedRun]) -> Iterator[CurveChart]:
                 lines = [_run_series(run, metric, kind, curve) for run in runs]
                 if any(line.x for line in lines):
                     title = t(
-                        template, what=t(curve.title) if len(curve.metrics) == 1 else words.format_metric_title(metric)
+                        template,
+                        what=t(curve.title) if len(curve.metrics) == 1 else formatting.format_metric_title(metric),
                     )
                     svg = render_line_chart(
                         lines, title=t("{what} of {n} runs", what=title, n=len(runs)), y_label=t(curve.unit)

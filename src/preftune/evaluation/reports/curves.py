@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from preftune.evaluation.reports.charts import MAX_MARKED_POINTS, Series, render_line_chart
-from preftune.evaluation.reports.words import format_metric_title
+from preftune.evaluation.reports.formatting import format_metric_title
 from preftune.language import t
 
 MetricsRow = Mapping[str, Any]

@@ -20,16 +20,18 @@ from markupsafe import Markup, escape
 
 from preftune.data.images import read_image, to_data_url
 from preftune.errors import UserError
-from preftune.evaluation.ability import (
+from preftune.evaluation.forgetting import (
     ABILITY_FILE,
     describe_degenerate_responses,
     describe_forgetting,
     read_forgetting_result,
     suggest_forgetting_remedies,
 )
-from preftune.evaluation.reports import words
+from preftune.evaluation.reports import formatting
 from preftune.evaluation.reports.charts import IntervalRow, render_interval_chart
-from preftune.evaluation.reports.contents import (
+from preftune.evaluation.reports.curves import MetricsRow, is_online, is_smoothed, metric_points, render_metric_charts
+from preftune.evaluation.reports.images import describe_image_verdicts, image_data_url, read_compared_images
+from preftune.evaluation.reports.schemas import (
     EVALUATION_FILE,
     QuickstartResults,
     ReportAnswers,
@@ -38,18 +40,16 @@ from preftune.evaluation.reports.contents import (
     prompt_as_turns,
     read_validated_json,
 )
-from preftune.evaluation.reports.curves import MetricsRow, is_online, is_smoothed, metric_points, render_metric_charts
-from preftune.evaluation.reports.drawings import describe_image_verdicts, image_data_url, read_compared_images
-from preftune.evaluation.reports.weak import WEAK_TO_STRONG_FILE, read_weak_to_strong_summary
+from preftune.evaluation.reports.weak_to_strong import WEAK_TO_STRONG_FILE, read_weak_to_strong_summary
 from preftune.language import current_language, message_from_json, plural, t, use_language
-from preftune.runs.card import usage_examples_for_folder
 from preftune.runs.directory import ALARM_FILE, CHANGE_FILE, FINAL, RESPONSES_FILE
-from preftune.runs.durable import explain_io_errors, write_atomically
 from preftune.runs.manifest import RUN_FILE, RunManifest, read_manifest
 from preftune.runs.metrics import METRICS_FILE, read_metrics
-from preftune.runs.other_programs import portable_model_name
+from preftune.runs.model_card import usage_examples_for_folder
+from preftune.runs.usage_examples import portable_model_name
 from preftune.text import compile_phrase_pattern
-from preftune.training.figures import describe_second_half_with_advice, warn_if_hint_useless
+from preftune.training.metrics import describe_second_half_with_advice, warn_if_hint_useless
+from preftune.utils.durable import explain_io_errors, write_atomically
 
 REPORT_FILE = "report.html"
 REPORT_SOURCE_FILES = (
@@ -163,10 +163,10 @@ def _resource_usage(rows: Sequence[MetricsRow], has_images: bool) -> dict[str, s
     steps_label = t("Rounds") if any("score_selected" in row for row in rows) else t("Steps")
     tokens_label = t("Images") if has_images else t("Tokens")
     return {
-        steps_label: words.format_number(max((row["step"] for row in rows), default=None)),
-        t("Training time"): words.format_duration(sum(seconds) if seconds else None),
-        tokens_label: words.format_number(sum(tokens) if tokens else None),
-        t("Peak memory"): words.format_bytes(max(_finite_values(rows, "peak_memory"), default=None)),
+        steps_label: formatting.format_number(max((row["step"] for row in rows), default=None)),
+        t("Training time"): formatting.format_duration(sum(seconds) if seconds else None),
+        tokens_label: formatting.format_number(sum(tokens) if tokens else None),
+        t("Peak memory"): formatting.format_bytes(max(_finite_values(rows, "peak_memory"), default=None)),
     }
 
 
@@ -255,13 +255,13 @@ def summarize_run(manifest: RunManifest, rows: list[MetricsRow]) -> str:
         unit = "accuracy" if metric == "accuracy" else ""
         if len(values) > 1:
             values = [values[0], values[-1]]
-        measured = [words.format_quantity(value, unit) for value in values]
+        measured = [formatting.format_quantity(value, unit) for value in values]
         changes.append(f"{t(name)} {' → '.join(measured)}")
     change = final = ""
     if changes:
         change = t(" From the first to the last measurement: {changes}.", changes=t(", ").join(changes))
     if manifest.final_step is not None:
-        final = t(" The final model is that of step {step}.", step=words.format_number(manifest.final_step))
+        final = t(" The final model is that of step {step}.", step=formatting.format_number(manifest.final_step))
     return t(ends[manifest.status], method=manifest.method) + change + final
 
 
@@ -270,9 +270,10 @@ def format_held_out_result(rows: Sequence[MetricsRow]) -> dict[str, str]:
     for metric, name, unit in HEADLINE_METRICS:
         last = next((row for row in reversed(rows) if row["kind"] == "eval" and row.get(metric) is not None), None)
         if last is not None:
-            between = words.format_interval(last.get(f"{metric}_low"), last.get(f"{metric}_high"), unit)
+            between = formatting.format_interval(last.get(f"{metric}_low"), last.get(f"{metric}_high"), unit)
             return {
-                t(name): words.format_quantity(last[metric], unit) + (f" ({between})" if between != words.DASH else "")
+                t(name): formatting.format_quantity(last[metric], unit)
+                + (f" ({between})" if between != formatting.DASH else "")
             }
     return {}
 
@@ -343,12 +344,12 @@ def template_environment() -> Environment:
         lstrip_blocks=True,
     )
     environment.filters |= {
-        "number": words.format_number,
-        "duration": words.format_duration,
-        "size": words.format_bytes,
-        "quantity": words.format_quantity,
-        "fixed": words.format_fixed,
-        "interval": words.format_interval,
+        "number": formatting.format_number,
+        "duration": formatting.format_duration,
+        "size": formatting.format_bytes,
+        "quantity": formatting.format_quantity,
+        "fixed": formatting.format_fixed,
+        "interval": formatting.format_interval,
         "breakable": _add_break_points,
         "turns": prompt_as_turns,
         "ticks": _backticks_to_code,

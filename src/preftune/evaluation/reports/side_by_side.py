@@ -14,7 +14,7 @@ from markupsafe import Markup, escape
 
 from preftune.data.records import RETRIEVAL_KEY, Example
 from preftune.judges.completion import strip_reasoning
-from preftune.runs.durable import explain_io_errors, write_atomically
+from preftune.utils.durable import explain_io_errors, write_atomically
 
 SIDE_BY_SIDE_FILE = "side_by_side.json"
 ANSWERS_FOLDER = "answers"

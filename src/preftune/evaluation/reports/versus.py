@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Any
 from markupsafe import Markup
 
 from preftune.data.records import Example, Message
-from preftune.evaluation.reports import words
+from preftune.evaluation.reports import formatting
 from preftune.evaluation.reports.charts import IntervalRow, render_interval_chart
 from preftune.evaluation.reports.page import save_page, template_environment
 from preftune.evaluation.reports.side_by_side import highlight_differences
 from preftune.evaluation.verdict import HeadToHead, Standings, describe_best_model
 from preftune.language import t, use_language
-from preftune.runs.durable import explain_io_errors, write_atomically
 from preftune.runs.manifest import package_versions
 from preftune.statistics import Estimate, replace_non_finite
+from preftune.utils.durable import explain_io_errors, write_atomically
 
 if TYPE_CHECKING:
     from preftune.evaluation.outcomes import PairwiseOutcomes
@@ -150,9 +150,9 @@ def format_head_to_head_rows(duel: HeadToHead) -> list[tuple[str, str, str, str]
     """Return the name, explanation, value and interval of each metric of a head-to-head result."""
 
     def between(estimate: Estimate) -> str:
-        return words.format_interval(estimate.low, estimate.high, "accuracy")
+        return formatting.format_interval(estimate.low, estimate.high, "accuracy")
 
-    share = words.format_percent
+    share = formatting.format_percent
     chance = (
         "chance of such a difference between equal models, if the number of prompts was fixed before and you look once"
     )
@@ -176,7 +176,7 @@ def format_head_to_head_rows(duel: HeadToHead) -> list[tuple[str, str, str, str]
             share(duel.longer),
             "",
         ),
-        (t("p-value"), t(chance), words.format_number(duel.p_value, 2), ""),
+        (t("p-value"), t(chance), formatting.format_number(duel.p_value, 2), ""),
         (t("Smallest win rate that would show"), seen, share(0.5 + duel.detectable), ""),
     ]
 
@@ -187,21 +187,23 @@ def format_judge_rows(results: Standings, verdicts: PairwiseOutcomes) -> list[tu
         (
             "Prefers the longer answer",
             "where one answer wins; 50%: it ignores length",
-            words.format_percent(results.longer_wins.value),
+            formatting.format_percent(results.longer_wins.value),
         )
     ]
     if verdicts.flips is not None:
-        rows.append(("Changes its choice with the order", "these pairs are ties", words.format_percent(verdicts.flips)))
+        rows.append(
+            ("Changes its choice with the order", "these pairs are ties", formatting.format_percent(verdicts.flips))
+        )
     if verdicts.prefers_first is not None:
         rows.append(
             (
                 "Prefers the answer shown first",
                 "both orders are asked, so this cancels",
-                words.format_percent(verdicts.prefers_first),
+                formatting.format_percent(verdicts.prefers_first),
             )
         )
     if verdicts.unclear:
-        rows.append(("Pairs without a verdict", "left out", words.format_number(verdicts.unclear)))
+        rows.append(("Pairs without a verdict", "left out", formatting.format_number(verdicts.unclear)))
     return [(t(name), t(about), value) for name, about, value in rows]
 
 

@@ -16,13 +16,13 @@ from preftune.config.file import load_config
 from preftune.config.judge import parse_judge_config
 from preftune.config.online import OnlineConfig
 from preftune.data.formats.identity import hash_json
+from preftune.distributed.world import Processes, require_one_process
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import METHODS
 from preftune.models.save import save_model
 from preftune.runs import checkpoint
 from preftune.runs.directory import CHECKPOINTS
-from preftune.runs.distributed import Processes, require_one_process
 from preftune.runs.manifest import read_manifest
 from preftune.sampling.journal import Journal, work_through
 from preftune.training.learner import Interrupted

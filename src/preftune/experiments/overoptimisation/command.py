@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from preftune.cli.commands import command
+from preftune.cli.common.commands import command
 from preftune.errors import UserError
 from preftune.language import t
 
@@ -58,7 +58,7 @@ def overoptimisation(
     import json
     from dataclasses import asdict
 
-    from preftune.cli.console import print_result, progress_console
+    from preftune.cli.common.console import print_result, progress_console
     from preftune.data import formats
     from preftune.evaluation.reports.page import save_page
     from preftune.experiments.overoptimisation.curves import (
@@ -72,8 +72,8 @@ def overoptimisation(
         fit_scaling_law,
     )
     from preftune.experiments.overoptimisation.page import render_page
-    from preftune.runs.durable import write_atomically
     from preftune.statistics import replace_non_finite
+    from preftune.utils.durable import write_atomically
 
     folder = Path(source)
     others: dict[str, GoldCurve] = {}

@@ -21,9 +21,10 @@ from preftune.data import formats
 from preftune.data.held_out import read_splits
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Comparison, Example
+from preftune.distributed.world import Processes, require_one_process
 from preftune.errors import UserError
 from preftune.evaluation.preferences import find_preference_pairs
-from preftune.evaluation.reports.weak import MODEL_TITLES, WEAK_TO_STRONG_FILE, describe_recovered_gap
+from preftune.evaluation.reports.weak_to_strong import MODEL_TITLES, WEAK_TO_STRONG_FILE, describe_recovered_gap
 from preftune.experiments.weak.methods import WeakConfig
 from preftune.language import t
 from preftune.methods import METHODS, Method
@@ -31,14 +32,13 @@ from preftune.methods.process import get_outcome_labels
 from preftune.models import load
 from preftune.models.open import open_reward_model
 from preftune.models.values import Values, compute_response_values
-from preftune.runs.device import compute_dtype
 from preftune.runs.directory import FINAL
-from preftune.runs.distributed import Processes, require_one_process
-from preftune.runs.durable import write_atomically
 from preftune.runs.job import Job
 from preftune.statistics import Estimate, accuracy_ci, clustered_ci, replace_non_finite
 from preftune.training.check import CheckResult
 from preftune.training.prepared import PreparedRun, prepare_run, train_run
+from preftune.utils.device import compute_dtype
+from preftune.utils.durable import write_atomically
 
 HELD_OUT_RESULTS_FILE = "held_out.jsonl"
 """File that records which held-out pairs or responses each model got right."""

@@ -19,7 +19,7 @@ from preftune.data.tables.reading import find_side_by_side_columns
 from preftune.data.tables.values import is_missing
 from preftune.data.tables.verdicts import is_both_bad, is_skip, parse_winner
 from preftune.errors import UserError
-from preftune.feedback.judgements import Annotation
+from preftune.feedback.annotation_rows import Annotation
 from preftune.feedback.new_items import Item
 from preftune.language import t
 

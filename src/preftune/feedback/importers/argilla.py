@@ -7,9 +7,10 @@ from typing import Any, NamedTuple
 
 from preftune.data.formats.files import SourceRow
 from preftune.data.formats.recognise import detect_annotation_tool, is_argilla_v1_answers
+from preftune.data.tables.annotators import parse_annotator_name
 from preftune.data.tables.dates import parse_timestamp
-from preftune.data.tables.people import parse_annotator_name
 from preftune.data.tables.values import parse_structured_text
+from preftune.feedback.annotation_rows import UNKNOWN_ANNOTATOR
 from preftune.feedback.importers.answers import (
     OTHER_QUESTION,
     SKIPPED,
@@ -21,7 +22,6 @@ from preftune.feedback.importers.answers import (
     report_malformed_export,
 )
 from preftune.feedback.importers.settings import ToolSettings
-from preftune.feedback.judgements import UNKNOWN_ANNOTATOR
 
 NAME = "Argilla"
 _STATUS_REASONS = {"draft": "drafts", "discarded": "discarded", "pending": "drafts"}

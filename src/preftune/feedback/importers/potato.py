@@ -7,10 +7,11 @@ from typing import Any
 
 from preftune.data.formats.files import SourceRow
 from preftune.data.formats.recognise import detect_annotation_tool
+from preftune.data.tables.annotators import parse_annotator_name
 from preftune.data.tables.names import normalise_name
-from preftune.data.tables.people import parse_annotator_name
 from preftune.data.tables.values import number_or_none, parse_number, parse_structured_text
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import UNKNOWN_ANNOTATOR
 from preftune.feedback.importers.answers import (
     OTHER_QUESTION,
     SKIPPED,
@@ -25,7 +26,6 @@ from preftune.feedback.importers.answers import (
     report_malformed_export,
 )
 from preftune.feedback.importers.settings import ToolSettings
-from preftune.feedback.judgements import UNKNOWN_ANNOTATOR
 from preftune.language import t
 
 Row = Mapping[str, Any]

@@ -11,9 +11,9 @@ from typing import Any
 from preftune.data.dataset import ColumnUsage
 from preftune.data.formats.files import SourceRow
 from preftune.data.formats.recognise import DATA_SET, detect_annotation_tool
+from preftune.feedback.annotation_rows import UNKNOWN_ANNOTATOR, Annotation
 from preftune.feedback.importers.answers import ImporterResult, ImportOutcome, make_pair_value
 from preftune.feedback.importers.settings import ToolSettings
-from preftune.feedback.judgements import UNKNOWN_ANNOTATOR, Annotation
 from preftune.feedback.new_items import Item
 
 Row = Mapping[str, Any]

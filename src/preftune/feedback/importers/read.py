@@ -16,12 +16,12 @@ from preftune.data.formats.recognise import detect_annotation_tool
 from preftune.data.reasons import RowError, get_reason_meaning
 from preftune.data.tables.names import column_names
 from preftune.errors import UserError
-from preftune.feedback import pictures
+from preftune.feedback import images
+from preftune.feedback.annotation_rows import Annotation
 from preftune.feedback.importers import argilla, label_studio, potato, published
 from preftune.feedback.importers.answers import ImporterResult, ImportOutcome, report_malformed_export
 from preftune.feedback.importers.settings import SETTINGS_SUFFIXES, read_tool_settings
 from preftune.feedback.importers.table import BINARY_LABELS_ONLY, read_annotation_table
-from preftune.feedback.judgements import Annotation
 from preftune.language import listed, t
 
 _MAIN_QUESTION = re.compile("|".join(column_names("main_question")), re.IGNORECASE)
@@ -54,7 +54,7 @@ def read_annotation_files(
     image_problems: dict[str, str] = {}
     if ready is not None:
         for number, source in enumerate(data_sources):
-            data_sources[number], problems = pictures.resolve_local_images(source, ready)
+            data_sources[number], problems = images.resolve_local_images(source, ready)
             image_problems |= problems
     by_file = {source.name: list(islice(source.rows(), limit)) for source in data_sources}
     imported = parse_annotation_rows(by_file, settings, columns, image_problems)
@@ -129,9 +129,9 @@ def _validate_outcome(outcome: ImportOutcome, image_problems: Mapping[str, str])
     """Reject an annotation whose prompt or response is empty, or is an image that cannot be displayed."""
     if not isinstance(outcome, Annotation):
         return outcome
-    reason = pictures.find_image_problem(outcome.item, image_problems)
+    reason = images.find_image_problem(outcome.item, image_problems)
     if reason:
-        return pictures.describe_image_problem(reason)
+        return images.describe_image_problem(reason)
     if not outcome.item.prompt:
         return "the prompt is empty"
     if not all(text.strip() for text, _ in outcome.item.responses):

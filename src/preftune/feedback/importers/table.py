@@ -14,25 +14,27 @@ from preftune.data.dataset import ColumnUsage, DroppedRow, ReadAs
 from preftune.data.formats.dialogues import join_related_rows
 from preftune.data.formats.files import SourceRow
 from preftune.data.formats.identity import describe_rankings, merge_ranked_rows
+from preftune.data.formats.multi_response import find_published_layout
 from preftune.data.formats.reader import SampledRows, audit_columns
 from preftune.data.formats.recognise import Reading, detect_reading
-from preftune.data.formats.several import find_published_layout
 from preftune.data.reasons import RowError, get_reason_meaning
 from preftune.data.records import Example
-from preftune.data.tables.columns import Columns
-from preftune.data.tables.models import get_model_name
-from preftune.data.tables.names import normalise_name
-from preftune.data.tables.people import (
+from preftune.data.tables.annotators import (
     ANNOTATOR_FIELDS,
     AnnotatorColumns,
     find_annotator_columns,
     find_per_annotator_columns,
 )
+from preftune.data.tables.columns import Columns
+from preftune.data.tables.models import get_model_name
+from preftune.data.tables.names import normalise_name
 from preftune.data.tables.questions import Note
 from preftune.data.tables.reading import find_form_questions, form_row_to_votes
 from preftune.data.tables.values import parse_structured_text
 from preftune.data.tables.verdicts import is_both_bad, is_skip
 from preftune.errors import UserError
+from preftune.feedback.annotation_rows import UNKNOWN_ANNOTATOR, Annotation
+from preftune.feedback.images import to_stored_prompt
 from preftune.feedback.importers.answers import (
     SKIPPED,
     ImporterResult,
@@ -40,9 +42,7 @@ from preftune.feedback.importers.answers import (
     make_ambiguous_verdict_error,
     make_pair_value,
 )
-from preftune.feedback.judgements import UNKNOWN_ANNOTATOR, Annotation
 from preftune.feedback.new_items import Item, hash_item
-from preftune.feedback.pictures import to_stored_prompt
 from preftune.language import t
 
 _SAMPLE_ROWS = 20

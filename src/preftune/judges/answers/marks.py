@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-from preftune.data.formats.single import extract_boxed
+from preftune.data.formats.single_response import extract_boxed
 
 _BOX = "\\boxed{"
 _MARKS = (

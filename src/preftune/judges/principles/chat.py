@@ -22,10 +22,10 @@ from preftune.judges.completion import CUT, EMPTY, Reply, strip_reasoning
 from preftune.language import t
 from preftune.models.policy import LanguageModel
 from preftune.models.values import compute_response_values
-from preftune.runs.device import compute_dtype, find_device
-from preftune.sampling.draw import Sampler
+from preftune.sampling.next_token import Sampler
 from preftune.sampling.responder import GenerationBackend
 from preftune.sampling.sampling import SamplingParams
+from preftune.utils.device import compute_dtype, find_device
 
 Conversation = Sequence[Message]
 Stop = Callable[[], bool]

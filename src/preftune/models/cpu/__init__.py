@@ -16,7 +16,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from preftune.config.earlier import get_env_variable
+from preftune.config.compat import get_env_variable
 from preftune.language import t, translate_for_terminal
 
 log = logging.getLogger(__name__)

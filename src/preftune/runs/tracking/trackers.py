@@ -26,11 +26,11 @@ from typing import Any, Self
 from preftune.config.foreign import TRL_METRIC_NAMES, TRL_PREFERENCE_METRIC_NAMES
 from preftune.language import t
 from preftune.runs.directory import RESPONSES_FILE
-from preftune.runs.durable import write_atomically
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, MetricsReader
-from preftune.runs.redaction import without_secrets
 from preftune.runs.tracking.targets import TRACKER_CLASSES, TrackedRun, TrackerTarget
+from preftune.utils.durable import write_atomically
+from preftune.utils.redaction import without_secrets
 
 SHUTDOWN_WAIT_SECONDS = 30.0
 """Seconds that a finished run waits for its trackers. After that they continue in the background."""

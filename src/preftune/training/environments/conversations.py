@@ -21,8 +21,7 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import PromptTokens, get_prompt_images
 from preftune.data.records import Example
 from preftune.language import t
-from preftune.runs.durable import failpoint
-from preftune.sampling.draw import Sampler
+from preftune.sampling.next_token import Sampler
 from preftune.sampling.samples import (
     FinishReason,
     MultiTurnTrajectory,
@@ -33,6 +32,7 @@ from preftune.sampling.samples import (
 )
 from preftune.sampling.sampling import SamplingParams
 from preftune.training.environments.environment import Environment, EnvironmentSession
+from preftune.utils.durable import failpoint
 
 MAX_CONCURRENT_CALLS = 16
 """Number of environment and tool calls that run concurrently."""

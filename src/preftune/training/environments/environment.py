@@ -32,7 +32,7 @@ from preftune.data.records import Example, Message
 from preftune.errors import UserError
 from preftune.judges.functions import to_environment_row
 from preftune.language import t
-from preftune.runs.own_code import hash_custom_code, load_custom_object
+from preftune.runs.custom_code import hash_custom_code, load_custom_object
 from preftune.training.environments.tools import TOOLS
 
 _RESERVED_METHODS = ("reset", "get_reward")

@@ -19,6 +19,7 @@ from preftune.data.packing.batch import Batch
 from preftune.data.packing.images import PromptTokens, get_prompt_images
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import Method
@@ -27,14 +28,14 @@ from preftune.methods.responses import keep_best
 from preftune.models import load
 from preftune.models.comparison import TopTokens
 from preftune.models.policy import LanguageModel
-from preftune.runs.begun import ResumeState
-from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
+from preftune.runs.resume import ResumeState
 from preftune.sampling.agreement import compute_response_logps
 from preftune.sampling.samples import FinishReason, Sample
-from preftune.sampling.service import VllmClient
+from preftune.sampling.vllm.service import VllmClient
 from preftune.statistics import paired_difference_ci
-from preftune.training.figures import describe_hint_gain
+from preftune.training.fsdp import is_sharded
+from preftune.training.metrics import describe_hint_gain
 from preftune.training.online.learner import TeacherTargets
 from preftune.training.online.prepare import OnlineRun
 from preftune.training.online.rollout import Rollout, get_generated_tokens
@@ -50,7 +51,6 @@ from preftune.training.online.teacher import (
     get_column_text,
 )
 from preftune.training.setup import abbreviate_list, get_context_window
-from preftune.training.sharding import is_sharded
 
 SOLE_TEACHER = ""
 """The name of the teacher if there is only one."""

@@ -18,6 +18,7 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.steps import find_segment_ends
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Response
+from preftune.distributed.world import Processes
 from preftune.judges.classifier import DecoderRewardJudge
 from preftune.judges.functions import DIALOGUE, TOKEN_IDS, TrainerState, TrlRewardFunction
 from preftune.judges.judge import (
@@ -31,13 +32,12 @@ from preftune.judges.judge import (
 from preftune.losses.advantages import VARIANCE_FLOOR
 from preftune.losses.token_rewards import missing_end, overlong_penalty, segment_end
 from preftune.methods.advantages import RolloutTensors
-from preftune.runs.distributed import Processes
-from preftune.runs.durable import failpoint
 from preftune.sampling.journal import Journal
 from preftune.sampling.samples import Sample, samples_to_record
 from preftune.training.learner import Interrupted
 from preftune.training.online import monitor
 from preftune.training.online.rollout import ScoredGroup, build_token_mask, get_longest_turn_lengths, pad_token_values
+from preftune.utils.durable import failpoint
 
 
 @dataclass

@@ -15,15 +15,15 @@ from rich.console import Console
 from preftune.config.online import OnlineConfig
 from preftune.config.rollout import LOOPBACK_HOSTS
 from preftune.data.packing.chat import ChatTokenizer
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.models.policy import LanguageModel
-from preftune.runs.device import CPU
-from preftune.runs.distributed import Processes
-from preftune.sampling import launch
 from preftune.sampling.engine import choose_cache_bytes
-from preftune.sampling.vllm import VllmSampler
+from preftune.sampling.vllm import launch
+from preftune.sampling.vllm.engine import VllmSampler
 from preftune.training.memory import estimate_memory, make_typical_records
+from preftune.utils.device import CPU
 
 SPARE_GPU_BYTES = 2 * 2**30
 """Bytes of GPU memory that are reserved for CUDA's libraries and fragmentation."""

@@ -18,6 +18,7 @@ from preftune.data.held_out import read_data_section, read_splits
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import PromptImages, get_prompt_images, hash_image_files
 from preftune.data.records import Example, Response
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.judges.functions import DIALOGUE, TOKEN_IDS, find_column_names
 from preftune.judges.judge import LoadedJudge, call_judge, check_records, open_judge
@@ -28,14 +29,14 @@ from preftune.models import load
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.scoring import read_scoring
 from preftune.models.vision import verify_image_packing
-from preftune.runs.begun import ResumeState
-from preftune.runs.device import compute_dtype, seed_everything
-from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
+from preftune.runs.resume import ResumeState
 from preftune.sampling.samples import Sample
 from preftune.training.check import CheckResult, render_prompt, require_metric
+from preftune.training.data_validation import require_usable_record
 from preftune.training.environments.conversations import Conversation
 from preftune.training.environments.environment import ConversationLimits, Environment, EnvironmentSession
+from preftune.training.fsdp import load_distributed_model
 from preftune.training.loop import TrainingLoop
 from preftune.training.memory import lora_replica_fits
 from preftune.training.online.evaluate import list_evaluation_metrics
@@ -56,8 +57,7 @@ from preftune.training.setup import (
     select_usable_prompts,
     tokenize_for_loss,
 )
-from preftune.training.sharding import load_distributed_model
-from preftune.training.usable import require_usable_record
+from preftune.utils.device import compute_dtype, seed_everything
 
 EQUAL_SCORES_MESSAGE = (
     "in every rollout all responses to a prompt had the same score, so none was better than the others. "

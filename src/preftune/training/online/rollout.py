@@ -22,10 +22,10 @@ from torch import Tensor
 
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
+from preftune.distributed.world import Processes
 from preftune.judges.functions import DIALOGUE
-from preftune.runs.distributed import Processes
-from preftune.runs.durable import explain_io_errors, failpoint, write_atomically
 from preftune.training.environments.conversations import format_transcript
+from preftune.utils.durable import explain_io_errors, failpoint, write_atomically
 
 ROLLOUT_FILE = "rollout.safetensors"
 LEGACY_ROLLOUT_FILE = "experience.safetensors"

@@ -20,21 +20,21 @@ from preftune.config.online import OnlineConfig
 from preftune.config.rollout import EngineName
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example
+from preftune.distributed.world import Processes
 from preftune.language import t
 from preftune.models.policy import LanguageModel
-from preftune.runs.distributed import Processes
-from preftune.runs.durable import failpoint
-from preftune.runs.progress import ProgressMeter, meter
-from preftune.sampling.draw import Sampler
 from preftune.sampling.engine import LocalEngine, choose_cache_bytes
 from preftune.sampling.journal import Journal
+from preftune.sampling.next_token import Sampler
 from preftune.sampling.samples import MultiTurnTrajectory, Sample
 from preftune.sampling.sampling import SamplingParams
 from preftune.training.environments.conversations import ConversationSampler
 from preftune.training.environments.environment import Environment
+from preftune.training.fsdp import gather_full_model, is_sharded
 from preftune.training.learner import Interrupted
 from preftune.training.online.policy_server import PolicyServer
-from preftune.training.sharding import gather_full_model, is_sharded
+from preftune.utils.durable import failpoint
+from preftune.utils.progress import ProgressMeter, meter
 
 SAMPLING_BATCH_SIZE = 256
 """Number of responses that are sampled and written together, and so lost if the run is killed. A GPU takes four times

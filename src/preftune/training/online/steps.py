@@ -35,10 +35,10 @@ from preftune.models.save import save_model
 from preftune.runs import checkpoint
 from preftune.runs.callbacks import Moment
 from preftune.runs.directory import ALARM_FILE, CHECKPOINTS, FINAL
-from preftune.runs.durable import explain_io_errors, failpoint, write_atomically
 from preftune.runs.job import Job
 from preftune.sampling.samples import samples_to_record
 from preftune.training.environments.environment import Environment
+from preftune.training.fsdp import gather_full_model
 from preftune.training.learner import Interrupted, StepResult
 from preftune.training.online import monitor
 from preftune.training.online.evaluate import evaluate_policy
@@ -48,7 +48,7 @@ from preftune.training.online.phase import OnlineState, PromptOrder, RolloutColl
 from preftune.training.online.rollout import Rollout, RolloutFiles, get_longest_turn_lengths, with_token_values
 from preftune.training.online.sampler import RolloutRequest, RolloutSampler
 from preftune.training.reference import MovingReference
-from preftune.training.sharding import gather_full_model
+from preftune.utils.durable import explain_io_errors, failpoint, write_atomically
 
 CRITIC_FOLDER = "critic"
 """The folder next to `final` that holds the critic (value model), saved as a classifier with one label."""

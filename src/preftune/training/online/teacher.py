@@ -17,6 +17,7 @@ from preftune.data.packing.batch import Batch
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Message
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods.distillation import SEES_BETTER_ANSWER, SEES_SYSTEM, TeacherConfig
@@ -24,14 +25,13 @@ from preftune.models import load
 from preftune.models.comparison import Predictions, compute_target_logprobs, find_top_tokens
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
-from preftune.runs.distributed import Processes
 from preftune.sampling.agreement import PROBE_TEXT
-from preftune.sampling.service import VllmClient
+from preftune.sampling.vllm.service import VllmClient
 from preftune.text import read_text
+from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Interrupted
 from preftune.training.online.learner import OnlineLearner
 from preftune.training.reference import LiveReference, MovingReference
-from preftune.training.sharding import load_distributed_model
 
 HINT_TEMPLATES = {
     "comment": "A reader said of an earlier answer: {comment}",

@@ -13,6 +13,7 @@ import torch
 from preftune.data.held_out import read_splits
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Response
+from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.judges.judge import LoadedJudge, call_judge, check_records, get_judge_input_hashes, open_judge
 from preftune.language import listed, t
@@ -20,12 +21,10 @@ from preftune.methods import Method
 from preftune.methods.rounds import RoundsConfig
 from preftune.models import load
 from preftune.models.open import open_policy
-from preftune.runs.begun import ResumeState
-from preftune.runs.card import write_model_card
-from preftune.runs.device import compute_dtype
 from preftune.runs.directory import CHANGE_FILE, FINAL
-from preftune.runs.distributed import Processes
 from preftune.runs.job import Job
+from preftune.runs.model_card import write_model_card
+from preftune.runs.resume import ResumeState
 from preftune.training.check import CheckResult, render_prompt
 from preftune.training.prepared import PreparedRun
 from preftune.training.rounds.rounds import RoundsLoop, make_round_config
@@ -35,6 +34,7 @@ from preftune.training.setup import (
     locate_model_and_tokenizer,
     select_usable_prompts,
 )
+from preftune.utils.device import compute_dtype
 
 
 class RoundsRun(PreparedRun):

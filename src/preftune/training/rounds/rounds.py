@@ -33,13 +33,11 @@ from preftune.methods import find_method
 from preftune.methods.rounds import RoundsConfig, get_raw_score
 from preftune.models import load
 from preftune.runs.directory import CHECKPOINTS, FINAL
-from preftune.runs.durable import failpoint, write_atomically
 from preftune.runs.job import Job
 from preftune.runs.metrics import RowKind, read_metrics
-from preftune.runs.progress import peak_memory
-from preftune.sampling.draw import sample_to_file
 from preftune.sampling.journal import open_partial_journal as partial_file
 from preftune.sampling.journal import work_through
+from preftune.sampling.next_token import sample_to_file
 from preftune.sampling.responder import GenerationBackend
 from preftune.sampling.sampling import SamplingParams
 from preftune.training.prepared import train_run
@@ -55,6 +53,8 @@ from preftune.training.rounds.scores import (
     get_judge_scores,
     merge_records_by_id,
 )
+from preftune.utils.durable import failpoint, write_atomically
+from preftune.utils.progress import peak_memory
 
 ROUND_METRICS_FILE = "facts.json"
 """Metrics of a finished round or evaluation."""

@@ -1,0 +1,404 @@
+"""Head-to-head comparison: sample each model's answers to the same prompts, and judge them in pairs."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from preftune.api.data import Data, Records, read_dataset
+from preftune.api.models import Model, load_reward
+from preftune.api.sampling import sample
+from preftune.api.settings import build_judge_config as judge_config
+from preftune.config.choices import Precision, SystemTurns
+from preftune.data import formats
+from preftune.data.formats.files import SUFFIXES
+from preftune.data.formats.identity import context_free_id, hash_json, prompt_has_retrieved_context, record_id
+from preftune.data.held_out import describe_contamination
+from preftune.data.records import Example, Response
+from preftune.data.retrieval import open_retriever
+from preftune.distributed.world import require_one_process
+from preftune.errors import UserError
+from preftune.evaluation.outcomes import (
+    REQUIRED_PLACEHOLDERS,
+    PairwiseOutcomes,
+    build_judge_prompt,
+    make_empty_responses_lose,
+    outcomes_from_choices,
+    outcomes_from_scores,
+)
+from preftune.evaluation.reports import side_by_side, versus
+from preftune.evaluation.reports.formatting import shortest_distinct_suffixes
+from preftune.evaluation.verdict import CONFIDENCE_LEVEL, HeadToHead, Standings, compute_standings, describe_power
+from preftune.judges.completion import strip_reasoning
+from preftune.judges.hallucination import ClaimChecker, join_prompt_turns
+from preftune.judges.judge import build_score_journal_header
+from preftune.judges.judge import score_records as score_all
+from preftune.judges.principles.chat import open_chat
+from preftune.judges.principles.label import compare_in_both_orders
+from preftune.judges.rules import is_rule
+from preftune.language import t
+from preftune.models import load
+from preftune.runs.manifest import without_secrets
+from preftune.sampling.journal import Journal, work_through
+from preftune.sampling.sampling import SamplingParams
+from preftune.utils.console import progress_console
+from preftune.utils.durable import file_sha256
+
+
+@dataclass(frozen=True)
+class ModelAnswers:
+    """The answers of several models, side by side."""
+
+    names: tuple[str, ...]
+    files: tuple[Path, ...]
+    """One file of records for each model."""
+    records: tuple[Example, ...]
+    """Each has a prompt with one answer per model. With n answers per model, there are n records for each prompt."""
+    prompts: tuple[str, ...]
+    """The prompt key of each record."""
+    missing: int
+    """Number of prompts that were dropped because not every model answered them."""
+    facts: Mapping[str, Any]
+    """Provenance: the models, their hashes, the files and the sampling settings."""
+    invented: Mapping[str, Sequence[Sequence[str]]]
+    """By record id, each answer's claims that are in neither its prompt nor the known texts. Empty without texts."""
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The result of `preftune.compare`. `comparison["a", "b"]` has the `win_rate` of model a against model b."""
+
+    answers: ModelAnswers
+    verdicts: PairwiseOutcomes
+    standings: Standings
+    page: Path
+    """The HTML page with all answers side by side. The metrics are in a JSON file next to it."""
+
+    def __getitem__(self, names: tuple[str, str]) -> HeadToHead:
+        duels = {(duel.first, duel.second): duel for duel in self.standings.duels}
+        if names not in duels:
+            raise KeyError(f"{names}; there are {', '.join(map(str, duels))}")
+        return duels[names]
+
+    def __repr__(self) -> str:
+        return "\n".join(duel.sentence for duel in self.standings.duels)
+
+
+def require_valid_judge(judge: Any, question: str | None) -> None:
+    """Raise UserError if the judge is invalid, or if its prompt template lacks a placeholder."""
+    if not is_pairwise_judge(judge) and question is not None:
+        progress_console().print(
+            "`question` has no effect: this judge scores each answer.", style="yellow", soft_wrap=True
+        )
+    if question is None:
+        return
+    missing = [placeholder for placeholder in REQUIRED_PLACEHOLDERS if placeholder not in question]
+    if missing:
+        raise UserError(t("the question lacks {missing}", ", ".join(missing)), where="question")
+
+
+def judge_answers(
+    found: ModelAnswers,
+    judge: Any,
+    folder: Path,
+    *,
+    question: str | None,
+    max_length: int,
+    precision: Precision,
+    level: float,
+) -> Comparison:
+    """Judge the answers, compute the win rates, and write the comparison page."""
+    is_pairwise = is_pairwise_judge(judge)
+    if is_pairwise:
+        verdicts = _judge_by_choices(found, os.fspath(judge), question, folder, precision)
+        problem = "the judge chose neither (A) nor (B) in any answer"
+    else:
+        verdicts = _judge_by_scores(found, judge, folder, precision, max_length)
+        problem = "the judge could score none of the answers"
+    verdicts = make_empty_responses_lose(verdicts, found.records)
+    if all(np.isnan(outcomes).all() for outcomes in verdicts.outcomes.values()):
+        raise UserError(problem, where=_get_judge_name(judge), fix="Choose another judge, or change its question.")
+    visible_text = strip_reasoning if is_pairwise else str  # the part of an answer that the judge saw
+    lengths = []
+    for record in found.records:
+        lengths.append([len(visible_text(response.text)) for response in record.responses])
+    results = compute_standings(found.names, verdicts.outcomes, lengths, found.prompts, level)
+    hashes = {**found.facts["hashes"], "judge": _hash_model(judge)}
+    facts = {**found.facts, "hashes": hashes, "judge": _get_judge_name(judge)}
+    page = versus.write_judged_comparison(folder, found.records, results, verdicts, facts, found.missing)
+    return Comparison(found, verdicts, results, page)
+
+
+def collect_answers(
+    models: Sequence[Model],
+    prompts: Data,
+    *,
+    output: str | Path = "runs/comparison",
+    n: int = 1,
+    temperature: float = 0.0,
+    max_new_tokens: int = 256,
+    seed: int = 0,
+    precision: Precision = "auto",
+    notes: Mapping[str, Any] | None = None,
+    documents: str | Path | None = None,
+    known: Iterable[str] = (),
+    images: bool = True,
+    level: float = CONFIDENCE_LEVEL,
+    **options: Any,
+) -> ModelAnswers:
+    """Collect the models' answers to the prompts: read from files, or sampled with the same settings.
+
+    The other arguments are those of `compare`.
+
+    Args:
+        notes: Stored next to the answers.
+        known: Texts. Claims that are in neither these nor the `documents` are marked as hallucinations.
+        images: If False, prompts with images are rejected: a language model as judge reads only text.
+        level: The confidence level of the later verdict. It determines the smallest detectable difference.
+    """
+    require_one_process("preftune compare")
+    if n > 1 and temperature == 0:
+        raise UserError(
+            "several answers to a prompt are all the same at temperature 0",
+            where="n",
+            fix="Set a temperature, such as 0.7.",
+        )
+    if not 0 < level < 1:
+        raise UserError("the confidence level must be between 0 and 1", where="level", fix="Write 0.95 for 95%.")
+    paths = [os.fspath(model) for model in models]
+    if len(paths) < 2:
+        raise UserError("a comparison needs two models", where="models", fix="Give two or more models.")
+    names = shorten_model_names(paths)
+    _reject_reward_models(paths)
+    texts = list(known)
+    for source in {source for source in (documents, options.get("facts")) if source}:
+        texts.extend(map(str, open_retriever(source).passages()))
+    prompt_set = read_dataset(prompts, prompts=True, images=images, **options)
+    examples = prompt_set.examples
+    settings = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
+    _warn_of_contamination(examples, paths, names)
+    distinct_prompts = len({formats.prompt_key(example) for example in examples})
+    power = describe_power(distinct_prompts, level, pairs=math.comb(len(paths), 2), votes_per_prompt=n)
+    progress_console().print(power, soft_wrap=True, markup=False, highlight=False)
+    folder = Path(output)
+    side_by_side.write_side_by_side(folder, names, examples, finished=False, **(notes or {}))
+    files = []
+    for path, name in zip(paths, names, strict=True):
+        if _is_answers_file(path):
+            files.append(Path(path))
+        else:
+            files.append(
+                sample_answers_to_file(path, name, examples, folder / side_by_side.ANSWERS_FOLDER, settings, precision)
+            )
+    records, missing = _join_answers(examples, files, n, options.get("on_error", "auto"))
+    keys = tuple(formats.prompt_key(record) for record in records)
+    provenance = {
+        "models": dict(zip(names, map(without_secrets, paths), strict=True)),
+        "hashes": {name: _hash_model(path) for name, path in zip(names, paths, strict=True)},
+        "prompts": prompt_set.sha256,
+        "files": [os.path.relpath(file, folder) for file in files],
+        **({"n": n} if all(map(_is_answers_file, paths)) else settings),
+    }
+    claims = _find_hallucinations(records, texts)
+    side_by_side.write_side_by_side(
+        folder, names, records, finished=True, missing=missing, invented=claims, **(notes or {})
+    )
+    return ModelAnswers(tuple(names), tuple(files), tuple(records), keys, missing, provenance, claims)
+
+
+def _reject_reward_models(paths: Sequence[str]) -> None:
+    for path in paths:
+        if "://" not in path and not _is_answers_file(path) and load.is_reward_model(load.locate_model(path)):
+            raise UserError("this is a reward model, which writes no answers", where=path, fix="Give it as --judge.")
+
+
+def _warn_of_contamination(examples: Sequence[Example], paths: Sequence[str], names: Sequence[str]) -> None:
+    """Print a warning for each model that may have been trained on these prompts."""
+    for path, name in zip(paths, names, strict=True):
+        for line in describe_contamination(examples, path):
+            progress_console().print(t("{name}: {text}", name, line), style="yellow", soft_wrap=True, markup=False)
+
+
+def _join_answers(
+    examples: Sequence[Example], files: Sequence[Path], n: int, on_error: formats.OnError
+) -> tuple[list[Example], int]:
+    """Return `n` records per prompt, each with one answer from each file, and the number of incomplete prompts."""
+    answers_by_file = [read_answers(file, n, on_error) for file in files]
+    records = []
+    missing = 0
+    for example in examples:
+        key = formats.prompt_key(example)
+        if not all(key in by_prompt for by_prompt in answers_by_file):
+            missing += 1
+            continue
+        for responses in zip(*(by_prompt[key] for by_prompt in answers_by_file), strict=True):
+            unscored = tuple(replace(response, score=None, rank=None) for response in responses)
+            record = replace(example, responses=unscored)
+            records.append(replace(record, id=context_free_id(record)))
+    if missing == len(examples):
+        keys = set(map(formats.prompt_key, examples))
+        unrelated = next(file for file, by_prompt in zip(files, answers_by_file) if keys.isdisjoint(by_prompt))
+        raise UserError(
+            t("there are no {n} answers to any of the prompts", n),
+            where=str(unrelated),
+            fix="Give the file with the prompts it answers.",
+        )
+    return records, missing
+
+
+def _find_hallucinations(records: Sequence[Example], texts: Sequence[str]) -> dict[str, Sequence[Sequence[str]]]:
+    """Return each answer's unsupported claims, by record id. Without `texts`, nothing is checked."""
+    if not texts:
+        return {}
+    known = ClaimChecker(texts)
+    claims: dict[str, Sequence[Sequence[str]]] = {}
+    for record in records:
+        claims[record.id] = [known.invented(join_prompt_turns(record), response.text) for response in record.responses]
+    return claims
+
+
+def _hash_model(model: Any) -> str | None:
+    """Return the SHA-256 of a model, an answers file or a judge file; None for a rule, a function or an API model."""
+    if isinstance(model, os.PathLike):
+        model = os.fspath(model)
+    if not isinstance(model, str) or "://" in model or is_rule(model):
+        return None
+    if Path(model).is_file() and not model.endswith(".gguf"):
+        return file_sha256(Path(model))
+    return load.hash_model_files(load.locate_model(model))
+
+
+def _get_judge_name(judge: Any) -> str:
+    if isinstance(judge, str):
+        return str(without_secrets(judge.partition(",")[0]))
+    return getattr(judge, "__name__", str(judge))
+
+
+def is_pairwise_judge(judge: Any) -> bool:
+    """Return whether the judge is a language model that picks one of two answers. Raises UserError if it is unknown."""
+    if isinstance(judge, str) and "://" in judge:
+        return "#" in judge
+    use = judge_config(judge).use
+    return (
+        use is not None and "://" not in use and not is_rule(use) and not load.is_reward_model(load.locate_model(use))
+    )
+
+
+def shorten_model_names(words: Sequence[str]) -> list[str]:
+    """Return a short name for each model: the shortest end of its path that distinguishes it from the others."""
+    parts = [tuple(_strip_model_path(word).split("/")) for word in words]
+    if len(set(parts)) < len(parts):
+        raise UserError("a model is given twice", where="models", fix="Give different models.")
+    return shortest_distinct_suffixes(parts)
+
+
+def _strip_model_path(path: str) -> str:
+    """Remove an API's address, a trailing `/final` and a data file's extension."""
+    if "://" in path:
+        path = path.partition("#")[2].partition(",")[0]
+    else:
+        path = re.sub(r"(/final)?/*$", "", path)
+    for suffix in reversed(SUFFIXES):
+        if path.endswith(suffix):
+            return path.removesuffix(suffix)
+    return path
+
+
+def _is_answers_file(path: str) -> bool:
+    return path.endswith(SUFFIXES) and Path(path).is_file()
+
+
+def read_answers(file: Path, n: int, on_error: formats.OnError = "auto") -> dict[str, tuple[Response, ...]]:
+    """Read the first `n` answers to each prompt, by prompt key. Prompts with fewer are dropped; empty answers count."""
+    data = formats.read(str(file), on_error="skip", images=True)
+    empty_rows = {row.where for row in data.dropped if row.reason == "empty_response"}
+    if len(data.dropped) > len(empty_rows):
+        data = formats.read(str(file), on_error=on_error, images=True)
+    examples = list(data.examples)
+    if empty_rows:
+        for example in formats.read_prompts(str(file), on_error="skip").examples:
+            if example.where in empty_rows:
+                examples.append(replace(example, responses=(Response(""),)))
+    by_prompt: dict[str, list[Response]] = {}
+    for example in examples:
+        by_prompt.setdefault(formats.prompt_key(example), []).extend(example.responses)
+    return {key: tuple(responses[:n]) for key, responses in by_prompt.items() if len(responses) >= n}
+
+
+def sample_answers_to_file(
+    model: str, name: str, prompts: Sequence[Example], folder: Path, settings: dict[str, Any], precision: Precision
+) -> Path:
+    """Sample the model's answers and return their file. Its name hashes all inputs, so an existing file is reused."""
+    inputs = {
+        "model": load.get_model_identity(model),
+        "precision": precision,
+        "prompts": hash_json(list(map(record_id, prompts))),
+        **settings,
+    }
+    file = folder / f"{name.replace('/', '-')}-{hash_json(inputs)[:8]}.jsonl"
+    if file.exists():
+        progress_console().print(t("{name}: its answers are in {file}", name, file), soft_wrap=True, markup=False)
+        return file
+    folder.mkdir(parents=True, exist_ok=True)
+    # Retrieved passages are in the system turn, and models whose template has none must see them too.
+    system: SystemTurns = "join" if any(prompt_has_retrieved_context(example.prompt) for example in prompts) else "keep"
+    sample(model, Records(tuple(prompts)), output=file, precision=precision, system=system, **settings)
+    return file
+
+
+def _judge_by_scores(
+    collected: ModelAnswers, judge: Any, folder: Path, precision: Precision, max_length: int
+) -> PairwiseOutcomes:
+    """Return the verdicts of a judge that scores every answer."""
+    reward = load_reward(judge, precision=precision, max_length=max_length, tokens_per_microbatch=max(4096, max_length))
+    records = collected.records
+    with _open_verdict_journal(folder, build_score_journal_header(records, reward.opened)) as journal:
+        score_records = partial(score_all, records, reward.opened.judge, journal)
+        scored = work_through(score_records, progress_console(), "records", len(records))
+    scores = []
+    for record in scored:
+        scores.append(np.array([_score_or_nan(response.score) for response in record.responses]))
+    return outcomes_from_scores(scores)
+
+
+def _score_or_nan(score: Any) -> float:
+    return np.nan if score is None else float(score)
+
+
+def _judge_by_choices(
+    collected: ModelAnswers, judge: str, template: str | None, folder: Path, precision: Precision
+) -> PairwiseOutcomes:
+    """Return the verdicts of a language model that chooses between two answers, asked in both orders."""
+    records = collected.records
+    inputs = {
+        "choices": 1,
+        "records": hash_json(list(map(record_id, records))),
+        "judge": load.get_model_identity(judge),
+        "question": template,
+    }
+    model_count = len(collected.names)
+    console = progress_console()
+
+    def format_question(record: Example, i: int, j: int, a: Any, b: Any) -> Any:
+        return build_judge_prompt(record, a, b, template)
+
+    with (
+        _open_verdict_journal(folder, inputs) as journal,
+        open_chat(judge, SamplingParams(512, 0.0), precision=precision, console=console, where="--judge") as chat,
+    ):
+        ask_all = partial(compare_in_both_orders, records, chat, format_question, journal)
+        choices = work_through(ask_all, console, "questions", len(records) * model_count * (model_count - 1))
+    return outcomes_from_choices(choices, model_count)
+
+
+def _open_verdict_journal(folder: Path, inputs: dict[str, Any]) -> Journal:
+    """Open the journal with this judge's verdicts on these answers."""
+    return Journal(folder / "verdicts" / f"{hash_json(inputs)[:8]}.jsonl", inputs)

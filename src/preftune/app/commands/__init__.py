@@ -1,0 +1,30 @@
+"""The commands of the annotation app: `preftune app` and the `preftune feedback` group."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import typer
+
+from preftune.cli.common.commands import CommandGroup
+
+commands = CommandGroup(
+    places={
+        "add": "preftune.app.commands.add:add",
+        "generate": "preftune.app.commands.add:generate",
+        "import": "preftune.app.commands.add:import_judgements",
+        "report": "preftune.app.commands.results:report",
+        "withdraw": "preftune.app.commands.people:withdraw",
+        "demo": "preftune.app.commands.app:demo",
+        "export": "preftune.app.commands.results:export",
+        "backup": "preftune.app.commands.results:backup",
+        "invite": "preftune.app.commands.people:invite",
+        "people": "preftune.app.commands.people:show_people",
+        "token": "preftune.app.commands.people:token",
+    },
+    no_args_is_help=True,
+    help="Collect human feedback (annotations), and analyze and export it.",
+)
+
+PROJECT = "feedback"
+Project = Annotated[str, typer.Option("--project", help="Folder of the project, or a postgresql:// URL.")]

@@ -1,0 +1,249 @@
+"""Side-by-side chat with a trained model and the model it started from. Preferences can be saved as annotations."""
+
+from __future__ import annotations
+
+import json
+import secrets
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass, replace
+from typing import Annotated, Literal
+from urllib.parse import quote
+
+from fastapi import APIRouter, Depends, Form, HTTPException, Request
+from fastapi.responses import Response, StreamingResponse
+from pydantic import BaseModel, ConfigDict, TypeAdapter, ValidationError
+
+from preftune.app import model_choices
+from preftune.app.accounts import Admin, FormText, get_engine, render_response
+from preftune.app.documents import get_project_documents
+from preftune.errors import UserError
+from preftune.feedback.documents import add_context_to_item
+from preftune.feedback.new_items import NO_ANSWER, Item
+from preftune.feedback.people import Person
+from preftune.feedback.work import add_live_item, reopen_assignment, submit_annotation
+from preftune.judges.completion import CUT, Reply
+from preftune.runs.directory import FINAL
+from preftune.serving.backends import ChatBackend, LocalModel, Waiting, get_backend, get_final_reply, grounded_answer
+
+router = APIRouter(prefix="/try")
+
+MAX_MESSAGE_LENGTH = 20_000
+"""Maximum length of a message, in characters."""
+TEMPERATURE = 0.0
+"""Greedy decoding, as in `preftune compare`, so that the models give the same answers here."""
+
+
+class ChatTurn(BaseModel):
+    """A conversation turn, as the page stores it."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    role: Literal["user", "assistant"]
+    content: str
+
+
+class ChatAnswer(BaseModel):
+    """A model's answer, as the page stores it."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    text: str
+    cut: bool = False
+    sources: list[str] = []
+    """The documents that passages were retrieved from."""
+
+
+_TURNS = TypeAdapter(list[ChatTurn])
+_ANSWERS = TypeAdapter(list[ChatAnswer])
+
+
+@dataclass(frozen=True)
+class Conversation:
+    """A conversation with both models. It is stored only in the page's form, not on the server."""
+
+    run: str
+    turns: list[ChatTurn]
+    """The history, without the latest answers."""
+    answers: list[ChatAnswer]
+    """The latest answers of the old and the new model. Empty until they have answered."""
+    system: str
+    temperature: float
+
+    def asked(self) -> list[dict[str, str]]:
+        """Return the messages that are sent to the models."""
+        messages = [turn.model_dump() for turn in self.turns]
+        if self.system.strip():
+            messages.insert(0, {"role": "system", "content": self.system})
+        return messages
+
+    def after(self, chosen: int) -> Conversation:
+        """Return a copy with the answer at index `chosen` appended to the history."""
+        turns = list(self.turns)
+        if self.answers:
+            turns.append(ChatTurn(role="assistant", content=self.answers[chosen].text))
+        return replace(self, turns=turns, answers=[])
+
+
+def parse_conversation(
+    run: FormText,
+    turns: FormText = "[]",
+    answers: FormText = "[]",
+    message: FormText = "",
+    system: FormText = "",
+    temperature: Annotated[float, Form(ge=0, le=2)] = TEMPERATURE,
+) -> Conversation:
+    """Parse the conversation in a form. A new message continues from the new model's answer."""
+    try:
+        talk = Conversation(run, _TURNS.validate_json(turns), _ANSWERS.validate_json(answers), system, temperature)
+    except ValidationError:
+        raise HTTPException(422, "This conversation cannot be read. Begin a new one.") from None
+    if not message.strip():
+        return talk
+    if len(message) > MAX_MESSAGE_LENGTH:
+        raise HTTPException(422, "This message is too long.")
+    talk = talk.after(-1)
+    return replace(talk, turns=[*talk.turns, ChatTurn(role="user", content=message.strip())])
+
+
+FormConversation = Annotated[Conversation, Depends(parse_conversation)]
+
+
+def get_before_after_backends(request: Request, run: str) -> list[tuple[str, ChatBackend]]:
+    """Return the names and backends of the models from before and after training."""
+    folder, manifest = model_choices.require_run_with_model(request.app.state.runs, run)
+    if model_choices.detect_model_kind(folder) != "answers":
+        raise UserError("this model scores answers and writes none", where=run)
+    old = str(manifest.config["model"])
+    short = old.rstrip("/").removesuffix(f"/{FINAL}").rpartition("/")[2]
+    return [(short, get_backend(old)[1]), (run, get_backend(str(folder / FINAL))[1])]
+
+
+@router.get("")
+def show_chat(request: Request, person: Admin, run: str = "") -> Response:
+    """Show an empty chat and load the models in the meantime. Without a run, show the choice of runs."""
+    if not run:
+        return render_response(
+            request, "choose_run.html", person, runs=model_choices.list_trained_models(request.app.state.runs)
+        )
+    for _, backend in get_before_after_backends(request, run):
+        if isinstance(backend, LocalModel):
+            backend.wake()
+    return _render_chat(request, person, Conversation(run, [], [], "", TEMPERATURE))
+
+
+@router.post("")
+def send_message(request: Request, person: Admin, talk: FormConversation) -> Response:
+    """Show the conversation with both answers. Without JavaScript, they are generated here instead of streamed."""
+    backends = [backend for _, backend in get_before_after_backends(request, talk.run)]
+    return _render_chat(request, person, complete_conversation(request, talk, backends))
+
+
+@router.post("/words")
+def stream_both_answers(request: Request, person: Admin, talk: FormConversation) -> Response:
+    """Stream both answers."""
+    return stream_answers(
+        request, talk, lambda: [backend for _, backend in get_before_after_backends(request, talk.run)]
+    )
+
+
+@router.post("/better")
+def record_preference(
+    request: Request, person: Admin, talk: FormConversation, chosen: Annotated[int, Form(ge=0, le=1)]
+) -> Response:
+    """Save the preferred answer as an annotation, and continue the conversation from it.
+
+    The comparison is not blind, so these annotations are used for training but not for ranking models.
+    """
+    if len(talk.answers) != 2:
+        raise HTTPException(422, "The models have not answered yet.")
+    engine = get_engine(request)
+    secret = request.app.state.secret
+    cut = [index for index, answer in enumerate(talk.answers) if answer.cut]
+    item = Item(
+        talk.asked(), [(answer.text or NO_ANSWER, None) for answer in talk.answers], {"cut": cut, "known": True}
+    )
+    assignment = add_live_item(engine, person.id, secret, add_context_to_item(item, get_project_documents(request)))
+    letter = "ab"[reopen_assignment(engine, person.id, assignment).shown.index(chosen)]
+    submit_annotation(engine, person.id, assignment, {"choice": letter}, f"{assignment}-{secrets.token_urlsafe(12)}")
+    return _render_chat(request, person, talk.after(chosen), saved=True)
+
+
+def complete_conversation(request: Request, talk: Conversation, speakers: Sequence[ChatBackend]) -> Conversation:
+    """Return the conversation with each model's answer, generating the answers if it has none yet."""
+    if talk.answers:
+        return talk
+    prompt, sources = _build_prompt(request, talk)
+    return replace(
+        talk,
+        answers=[_to_chat_answer(get_final_reply(backend, prompt, talk.temperature), sources) for backend in speakers],
+    )
+
+
+def stream_answers(
+    request: Request,
+    talk: Conversation,
+    speakers: Callable[[], Sequence[ChatBackend]],
+    turn: AbstractContextManager[None] | None = None,
+) -> Response:
+    """Stream the answers as JSON Lines. Each line has a model's index and its answer so far, or what it waits for.
+
+    If `turn` is given, generation runs inside that context manager, which may reject the request.
+    """
+
+    def lines() -> Iterator[str]:
+        try:
+            with turn or nullcontext():
+                prompt, sources = _build_prompt(request, talk)
+                for side, backend in enumerate(speakers()):
+                    for update in backend.replies(prompt, talk.temperature):
+                        if isinstance(update, Waiting):
+                            line = {"waiting": update.doing}
+                        else:
+                            line = _to_chat_answer(update, sources).model_dump()
+                        yield json.dumps({"side": side, **line}) + "\n"
+        except UserError as error:
+            yield json.dumps({"error": str(error)}) + "\n"
+
+    return StreamingResponse(lines(), media_type="application/jsonl")
+
+
+def serialize_conversation(talk: Conversation) -> dict[str, str]:
+    """Serialize a conversation into the page's hidden form fields."""
+    return {"turns": _TURNS.dump_json(talk.turns).decode(), "answers": _ANSWERS.dump_json(talk.answers).decode()}
+
+
+def _render_chat(request: Request, person: Person, talk: Conversation, saved: bool = False) -> Response:
+    names = [
+        model_choices.model_title(request.app.state.runs, name)
+        for name, _ in get_before_after_backends(request, talk.run)
+    ]
+    facts = get_project_documents(request)
+    served_texts = [answer.text for answer in talk.answers]
+    if facts:  # show what `preftune serve` would send after its groundedness check
+        served_texts = [grounded_answer(facts, _build_prompt(request, talk)[0], text) for text in served_texts]
+    return render_response(
+        request,
+        "try.html",
+        person,
+        talk=talk,
+        names=names,
+        instead=served_texts,
+        remembered={"run": talk.run, **serialize_conversation(talk)},
+        saved=saved,
+        longest=MAX_MESSAGE_LENGTH,
+        address="/try",
+        anew=f"/try?run={quote(talk.run)}",
+    )
+
+
+def _build_prompt(request: Request, talk: Conversation) -> tuple[list[dict[str, str]], list[str]]:
+    """Return the model input, with the passages retrieved for the latest question, and their documents' names."""
+    facts = get_project_documents(request)
+    if facts:
+        return facts.add_context_to_json(talk.asked())
+    return talk.asked(), []
+
+
+def _to_chat_answer(model_reply: Reply, sources: list[str]) -> ChatAnswer:
+    return ChatAnswer(text=model_reply.text, cut=model_reply.why == CUT, sources=sources)

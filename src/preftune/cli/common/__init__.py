@@ -1,0 +1,1 @@
+"""What the commands and the Python API share: options, argument parsing, console output and preloading."""

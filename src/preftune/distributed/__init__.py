@@ -1,0 +1,1 @@
+"""Distributed training: process groups, Ulysses sequence parallelism and sharded checkpoints."""

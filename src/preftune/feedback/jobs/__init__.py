@@ -1,1 +1,0 @@
-"""Launching and tracking work: background jobs as the web app starts them, and the list of all runs."""

@@ -1,0 +1,1 @@
+"""Launching runs elsewhere: background jobs on this machine, and Ray clusters."""

@@ -1,0 +1,1 @@
+"""Rollouts with vLLM: the server process, its HTTP client and weight transfer."""

@@ -1,0 +1,1 @@
+"""An OpenAI-compatible server for trained models, and a reward server."""

@@ -1,0 +1,1 @@
+"""Tools for developers: mutation testing, the docs site and checks with real models."""
