@@ -51,7 +51,7 @@ def test_all_lines_pass_on_a_sound_model_and_data(
     shown = [one for one in capfd.readouterr().err.splitlines() if one.startswith(("pass", "FAIL"))]
     assert [one.split("  ")[1].split(":")[0] for one in shown] == NAMES
     assert all(one.startswith("pass") for one in shown)
-    read = ("10 records read as kwise: 7 kept", 3) if method in NEEDS_RATINGS else ("9 records read as hh: 8 kept", 1)
+    read = ("10 records read as kwise: 7 kept", 3) if method in NEEDS_RATINGS else ("9 records read as hh: 7 kept", 2)
     assert read[0] in shown[0] and f"{read[1]} dropped, prompt_too_long" in shown[0]
     if METHODS[method].reference(METHODS[method].options()):
         assert "policy and reference agree" in shown[6]
