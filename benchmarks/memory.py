@@ -25,8 +25,8 @@ import torch
 from rich.console import Console
 from transformers import AutoModelForCausalLM
 
-import preftune.training.offline  # noqa: F401
-import preftune.training.online.prepare
+import preftune.training.offline
+import preftune.training.online.prepare  # noqa: F401
 from preftune.cli.common.arguments import resolve_arguments
 from preftune.cli.common.preload import (
     ALLOCATOR_VARIABLE,

@@ -134,8 +134,10 @@ def reading(rows: Sequence[Row]) -> str:
     if moved:
         far, close = moved[0], moved[-1]
         lines.append(
-            f"- {_name(far)} changed the model most ({format_number(far['kl']['value'])} nats per response), {_name(close)} "
-            f"least ({format_number(close['kl']['value'])}). With a high KL, the model can lose abilities that it had before."
+            f"- {_name(far)} changed the model most ({format_number(far['kl']['value'])} nats per response), "
+            f"{_name(close)} "
+            f"least ({format_number(close['kl']['value'])}). "
+            "With a high KL, the model can lose abilities that it had before."
         )
     lines += [
         "- One seed, few steps, a small model, and one learning rate for all reward models and one for all policies. "

@@ -104,7 +104,8 @@ def report(curves: list[Curve]) -> str:
     for curve in curves:
         best = int(np.argmax(curve["gold"]))
         gold = [
-            f"{format_number(curve['gold'][n], 2)} ({format_number(curve['low'][n], 2)} to {format_number(curve['high'][n], 2)})"
+            f"{format_number(curve['gold'][n], 2)} "
+            f"({format_number(curve['low'][n], 2)} to {format_number(curve['high'][n], 2)})"
             for n in (best, -1)
         ]
         step, rise = (

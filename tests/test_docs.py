@@ -311,9 +311,8 @@ def test_the_list_of_packages_is_complete_and_in_the_order_of_their_layers() -> 
         re.MULTILINE,
     )
     packages = [name for row in rows for name in row.split("`, `")]
-    there = {path.name.removesuffix(".py") for path in SOURCE.iterdir() if not path.name.startswith("__")} - {
-        "languages"
-    }
+    there = {path.stem for path in SOURCE.glob("*.py") if not path.name.startswith("__")}
+    there |= {path.parent.name for path in SOURCE.glob("*/__init__.py")} | {"cli.common"}
     assert set(packages) == there and len(packages) == len(there)
     layers = {package: layer for layer, names in enumerate(LAYERS) for package in names}
     assert [layers[name] for name in packages] == sorted(layers[name] for name in packages)

@@ -119,7 +119,8 @@ class Records(Sequence[Example]):
         rows = ""
         for example in self.examples[:_PREVIEW_RECORDS]:
             responses = "<hr>".join(map(_render_response_html, example.responses))
-            rows += f"<tr><td{_CELL_STYLE}>{_truncate_and_escape(_format_prompt(example.prompt))}</td><td{_CELL_STYLE}>{responses}</td></tr>"
+            prompt = _truncate_and_escape(_format_prompt(example.prompt))
+            rows += f"<tr><td{_CELL_STYLE}>{prompt}</td><td{_CELL_STYLE}>{responses}</td></tr>"
         return f"<p>{html.escape(repr(self)[1:-1])}</p><table><tr><th>prompt</th><th>responses</th></tr>{rows}</table>"
 
 

@@ -22,7 +22,8 @@ def render_methods_table() -> str:
     lines = ["| method | name | data: each record needs | paper | what it does |", "| --- | --- | --- | --- | --- |"]
     for name, title, needs, paper, summary in iter_method_rows():
         lines.append(
-            f"| `{name}` | {escape_table_cell(title)} | {escape_table_cell(needs)} | {format_paper_link(paper) or '-'} | {escape_table_cell(summary)} |"
+            f"| `{name}` | {escape_table_cell(title)} | {escape_table_cell(needs)} | "
+            f"{format_paper_link(paper) or '-'} | {escape_table_cell(summary)} |"
         )
     return "\n".join(lines) + "\n"
 

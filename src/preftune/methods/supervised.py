@@ -101,7 +101,7 @@ def _weight_by_score(record: TokenizedRecord, options: SFTOptions) -> TokenizedR
 
 
 def _warn_about_ignored_scores(records: Sequence[TokenizedRecord], options: SFTOptions) -> str | None:
-    """Return a warning if responses with different scores are all imitated: their scores neither selected nor weight them."""
+    """Return a warning if responses with different scores are all imitated, without selection or weighting."""
     if options.weights != "none":
         return None
     by_attribute: dict[str, list[float]] = {}
@@ -113,7 +113,8 @@ def _warn_about_ignored_scores(records: Sequence[TokenizedRecord], options: SFTO
     for attribute, values in by_attribute.items():
         if len(set(values)) > 1:
             text = (
-                "SFT imitates all {n:,} rated responses equally, although {attribute!r} ranges from {lowest:g} to {highest:g}. "
+                "SFT imitates all {n:,} rated responses equally, "
+                "although {attribute!r} ranges from {lowest:g} to {highest:g}. "
                 "To keep only good ones, run `preftune select threshold` first."
             )
             return t(text, len(values), attribute, min(values), max(values))

@@ -21,7 +21,7 @@ from preftune.language import t
 from preftune.utils.progress import meter
 from preftune.utils.signals import GracefulStop, Stopped
 
-ResultT = TypeVar("Made")
+ResultT = TypeVar("ResultT")
 FSYNC_INTERVAL_SECONDS = 2.0
 """Seconds between `fsync` calls."""
 
