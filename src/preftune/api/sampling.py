@@ -204,7 +204,7 @@ def _build_journal_header(
 def _register_logits_processor(
     logits: str | Callable[..., Any] | None, vllm: VllmConfig | None
 ) -> tuple[str, dict[str, Any]] | None:
-    """Return a custom logits processor as `Sampling` refers to it. Raises UserError if it cannot be called."""
+    """Return a custom logits processor as `SamplingParams` refers to it. Raises UserError if it cannot be called."""
     from preftune.config.rollout import CUSTOM_LOGITS_UNSUPPORTED
     from preftune.runs.custom_code import load_custom_object, register_object
 

@@ -24,7 +24,7 @@ from preftune.language import t
 TOKEN_IDS = "completion_ids"
 """Key of the token ids in a response's `meta`. They are known only in reinforcement learning."""
 DIALOGUE = "dialogue"
-"""Key of a multi-turn response's `Dialogue`, as plain data, in its `meta`."""
+"""Key of a multi-turn response's `MultiTurnTrajectory`, as plain data, in its `meta`."""
 _TRL_PARAMETERS = {"prompts", "completions", "environments", TOKEN_IDS}
 _ANSWER_ALIASES = ("answer", "solution", "ground_truth")
 _RECORD_FIELDS = ("reference_answer", "source", "annotator")

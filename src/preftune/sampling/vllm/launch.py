@@ -1,7 +1,8 @@
 """Process supervisor: run a command, and kill its process group when stdin closes.
 
 A server therefore never outlives its owner, even one that is killed. Run this file as the leader of a new process
-group, with a folder and the command as arguments. An owner that shuts down cleanly writes `KEEP` before closing the
+group, with a folder and the command as arguments. An owner that shuts down cleanly writes `KEEP_FOLDER` before
+closing the
 pipe; otherwise the owner is presumed dead and the folder is removed. Without a command, only the folder is cleaned up.
 Imports only the standard library.
 """
