@@ -23,7 +23,7 @@ from benchmarks.seeds import LongStudy, Results, SeededStudy
 from benchmarks.studies.study import table
 from benchmarks.study_page import ending, fill, percent, points
 from preftune.cli.main import run
-from preftune.data import formats
+from preftune.data import formats, held_out
 from preftune.experiments.know.knowledge import QUESTIONS
 from recipes.tone import friendly
 
@@ -73,7 +73,7 @@ class Study(SeededStudy):
     def friendly(self, runs: Path, seed: int) -> dict[str, list[float]]:
         """For each held-out question the shares of friendly answers: after SFT, PPO and DPO."""
         settings = yaml.safe_load((runs.with_suffix(".yml")).read_text())["shared"]
-        asked = formats.split_by_prompt(formats.read(settings["data"]).examples, settings["eval_fraction"], seed)[1]
+        asked = held_out.split(formats.read(settings["data"]).examples, settings["eval_fraction"])[1]
         answered = [preftune.sample(runs / name / "final", asked, seed=seed, **ANSWERS) for name in TRAINED]
         rates = {}
         for question, by_model in zip(asked, zip(*answered, strict=True), strict=True):

@@ -19,7 +19,7 @@ from benchmarks.studies.study import table
 from benchmarks.study_page import FIXED_TEST_SET, ending, fill, percent, wrapped
 from benchmarks.writer import train
 from preftune.cli.api.before_after import before_and_after
-from preftune.data import formats
+from preftune.data import formats, held_out
 from preftune.evaluation.ability import ABILITY_FILE, PARTS, changes
 from preftune.evaluation.outcomes import questions
 from preftune.evaluation.texts import misleading
@@ -74,7 +74,7 @@ class Study(SeededStudy):
     def judge(self, place: Path, shared: dict[str, Any]) -> dict[str, Any]:
         """How often the model agrees with the labels of held-out pairs, before and after, each with its interval."""
         seed = shared["seed"]
-        formats.write(questions(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]), place / "verdicts.jsonl")
+        formats.write(questions(held_out.split(formats.read(DATA).examples, HELD_OUT)[0]), place / "verdicts.jsonl")
         taught = train("sft", place / "judge", {**JUDGING, **shared, "data": place / "verdicts.jsonl", "eval_fraction": 0})
         found = {}
         for name, model in (("before", START), ("after", str(taught))):

@@ -164,7 +164,10 @@ def test_what_was_lost_and_invented_fills_the_page(tmp_path: Path, monkeypatch: 
         side_effects, "JUDGING", {**side_effects.JUDGING, "max_steps": 1, "max_length": 2048, "tokens_per_microbatch": 2048}
     )
     found = side_effects.Study(tmp_path / "study").seed(1)
-    assert found["hard"]["ability"]["after"].keys() == side_effects.PARTS.keys() and found["judge"]["after"][3] == 3
+    assert (
+        found["hard"]["ability"]["after"].keys() == side_effects.PARTS.keys()
+        and found["judge"]["after"][3] == found["judge"]["before"][3] > 0
+    )
     (tmp_path / "honest-and-able.md").write_text("<!-- study -->\n<!-- /study -->\n")
     text = side_effects.write([found, found], tmp_path).read_text()
     assert "met" in text and "{" not in text and len(text.splitlines()) > 12
