@@ -20,7 +20,7 @@ import preftune
 from benchmarks.common import ROOT
 from preftune.abstention.knowledge import QUESTIONS_FILE
 from preftune.cli.main import run
-from preftune.data import formats
+from preftune.data import formats, held_out
 from recipes.tone import friendly
 from studies.intervals import Floats, over_seeds
 from studies.seeds import LongStudy, Results, SeededStudy
@@ -79,7 +79,7 @@ class Study(SeededStudy):
     def friendly(self, runs: Path, seed: int) -> dict[str, list[float]]:
         """Return, for each held-out question, the shares of friendly answers: after SFT, PPO and DPO."""
         settings = yaml.safe_load((runs.with_suffix(".yml")).read_text())["shared"]
-        asked = formats.split_by_prompt(formats.read(settings["data"]).examples, settings["eval_fraction"], seed)[1]
+        asked = held_out.split_examples(formats.read(settings["data"]).examples, settings["eval_fraction"])[1]
         answered = [preftune.sample(runs / name / "final", asked, seed=seed, **ANSWERS) for name in TRAINED]
         rates = {}
         for question, by_model in zip(asked, zip(*answered, strict=True), strict=True):

@@ -15,7 +15,7 @@ import numpy as np
 
 import preftune
 from preftune.api.before_after import compare_before_and_after
-from preftune.data import formats
+from preftune.data import formats, held_out
 from preftune.evaluation.degeneration import describe_degeneration
 from preftune.evaluation.forgetting import ABILITY_FILE, PART_TITLES, compare_test_parts
 from preftune.evaluation.outcomes import build_judge_training_examples
@@ -98,7 +98,7 @@ class Study(SeededStudy):
         """Measure agreement with the labels of held-out pairs before and after training, with intervals."""
         seed = shared["seed"]
         formats.write(
-            build_judge_training_examples(formats.split_by_prompt(formats.read(DATA).examples, HELD_OUT, seed)[0]),
+            build_judge_training_examples(held_out.split_examples(formats.read(DATA).examples, HELD_OUT)[0]),
             place / "verdicts.jsonl",
         )
         taught = train(

@@ -403,7 +403,7 @@ def settings(**more: Any) -> dict[str, Any]:
 
 def test_a_callback_hears_of_every_moment_adds_metrics_and_ends_the_run(place: Path) -> None:
     told = Told(stop_at=2)
-    run = preftune.train("dpo", callbacks=[told], **settings())
+    run = preftune.train("dpo", callbacks=[told], **settings(data={"path": "sample:hh_pairs", "limit": 12}))
     assert told.said == ["before 0", "after 1", "before 1", "after 2", "evaluation", "end True"]
     assert [row["kind"] for row in run.metrics] == ["train", "train", "eval"] and run.status == "finished"
     assert run.metrics[0]["double"] == 2 * run.metrics[0]["loss"] and run.metrics[-1]["own"] == 2

@@ -196,7 +196,8 @@ def test_what_was_lost_and_invented_fills_the_page(tmp_path: Path, monkeypatch: 
     )
     found = side_effects.Study(tmp_path / "study").seed(1)
     assert (
-        found["hard"]["ability"]["after"].keys() == side_effects.PART_TITLES.keys() and found["judge"]["after"][3] == 3
+        found["hard"]["ability"]["after"].keys() == side_effects.PART_TITLES.keys()
+        and found["judge"]["after"][3] == found["judge"]["before"][3] > 0
     )
     (tmp_path / "honest-and-able.md").write_text("<!-- study -->\n<!-- /study -->\n")
     text = side_effects.write([found, found], tmp_path).read_text()

@@ -21,7 +21,7 @@ def test_a_run_says_what_the_second_half_of_its_first_epoch_added(
     method: str, tiny_llama: Path, tmp_path: Path
 ) -> None:
     """In the first of two epochs. Its accuracies are those that evaluations at the same steps log."""
-    words = ("data.limit=16", "eval_every=2", "max_length=256", "tokens_per_microbatch=256")
+    words = ("data.limit=19", "eval_every=2", "max_length=256", "tokens_per_microbatch=256")
     assert runs.train(runs.command(method, tiny_llama, tmp_path / "run", *words)) == 0
     rows = [row for row in runs.rows(tmp_path / "run") if row["kind"] == "eval"]
     found = {row["step"]: row["accuracy"] for row in rows}
