@@ -242,7 +242,7 @@ def test_an_error_at_any_failpoint_before_the_rename_leaves_the_old_checkpoints(
     root = three_saved(tmp_path / "run")
     for name in names[: names.index("checkpoint.after_rename")]:
         monkeypatch.setenv("PREFTUNE_FAILPOINT", f"{name}:raise-{error}")
-        checkpoint.failpoint.__globals__["_passed"].clear()
+        checkpoint.failpoint.__globals__["_failpoint_hits"].clear()
         with pytest.raises(UserError, match="saving the checkpoint of step 4 failed"):
             save_step(root, 4, keep=1)
         monkeypatch.delenv("PREFTUNE_FAILPOINT")

@@ -60,7 +60,7 @@ def test_a_large_model_is_copied_only_where_that_fits(
     monkeypatch.setattr(sharding, "init_device_mesh", None)
     same = lambda value: value
     world: Any = SimpleNamespace(
-        size=2, first=True, device=torch.device("cpu"), share=same, share_result=lambda make: make()
+        size=2, first=True, device=torch.device("cpu"), share=same, broadcast_result=lambda make: make()
     )
     with nullcontext() if fits else pytest.raises(TypeError, match="NoneType"):  # it begins to divide
         load_distributed_model(lambda device: policy, world, "auto", lambda: fits)
