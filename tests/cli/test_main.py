@@ -121,7 +121,7 @@ def test_words_that_contradict(words: list[str], line: str) -> None:
 def test_train_hands_over_the_resolved_config_and_a_signal_gives_the_exit_code(
     fake: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    calls = fake("preftune.training.prepared", "train", Stopped(signal.SIGINT, "Step 3 is saved"))
+    calls = fake("preftune.training.prepared", "train_run", Stopped(signal.SIGINT, "Step 3 is saved"))
     Path("c.yaml").write_text("use: pairs\nmodel: owner/m\ndata: owner/d\noutput: o\nmethod:\n  beta: 0.5\n")
     assert cli.run(["train", "c.yaml", "seed=7"]) == 130
     first, last = capsys.readouterr().err.splitlines()
@@ -135,16 +135,16 @@ def test_train_hands_over_the_resolved_config_and_a_signal_gives_the_exit_code(
 
 @pytest.mark.parametrize(("passed", "code"), [(True, 0), (False, 2)])
 def test_check_says_by_its_exit_code_whether_it_passed(fake: Any, passed: bool, code: int) -> None:
-    calls = fake("preftune.training.prepared", "check", passed)
+    calls = fake("preftune.training.prepared", "check_run", passed)
     assert cli.run(["check", *WORDS]) == code
     assert calls[0][0] == "pairs" and calls[0][1].model == "owner/m"
 
 
 def test_the_other_commands_reach_their_rooms(fake: Any, capsys: pytest.CaptureFixture[str]) -> None:
-    started = fake("preftune.quickstart.run", "quickstart", None)
+    started = fake("preftune.quickstart.run", "run_quickstart", None)
     fake("preftune.hub.huggingface", "require_model", None)
     talked = fake("preftune.cli.conversation", "chat", None)
-    written = fake("preftune.evaluation.reports.page", "write", Path("runs/x/report.html"))
+    written = fake("preftune.evaluation.reports.page", "write_run_report", Path("runs/x/report.html"))
     commands = "quickstart --output q", "chat smollm2", "report runs/x"
     assert [cli.run(command.split()) for command in commands] == [0] * 3
     assert (started[0][0].output, talked[0][0], written) == ("q", ["smollm2"], [(Path("runs/x"),)])
@@ -169,13 +169,13 @@ def test_the_other_commands_reach_their_rooms(fake: Any, capsys: pytest.CaptureF
 def test_what_a_user_can_mend_is_one_line(
     fake: Any, capsys: pytest.CaptureFixture[str], error: Exception, code: int, line: str
 ) -> None:
-    fake("preftune.training.prepared", "check", error)
+    fake("preftune.training.prepared", "check_run", error)
     assert error_of(capsys, "check", *WORDS, code=code).startswith(line)
 
 
 @pytest.mark.parametrize("error", [ValueError("bug"), OSError(errno.EBADF, "Bad file descriptor"), AssertionError()])
 def test_a_bug_traces_back(fake: Any, error: Exception) -> None:
-    fake("preftune.training.prepared", "train", error)
+    fake("preftune.training.prepared", "train_run", error)
     with pytest.raises(type(error)):
         cli.run(["train", *WORDS])
 
@@ -184,7 +184,7 @@ def test_a_bug_traces_back(fake: Any, error: Exception) -> None:
 def test_the_program_ends_with_the_exit_code_of_its_command(
     ends: dict[str, Any], code: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("let_interrupts_in", "set_up_pytorch", "preload_allocator"):
+    for name in ("unblock_sigint", "set_up_pytorch", "preload_allocator"):
         monkeypatch.setattr(program, name, lambda: None)
     monkeypatch.setattr(cli, "run", Mock(**ends))
     with pytest.raises(SystemExit) as ended:
@@ -193,7 +193,7 @@ def test_the_program_ends_with_the_exit_code_of_its_command(
 
 
 def test_ctrl_c_is_130(fake: Any) -> None:
-    fake("preftune.training.prepared", "train", KeyboardInterrupt())
+    fake("preftune.training.prepared", "train_run", KeyboardInterrupt())
     assert cli.run(["train", *WORDS]) == 130
 
 
