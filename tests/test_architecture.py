@@ -208,7 +208,8 @@ def test_an_import_cycle_is_seen() -> None:
 def light_modules() -> list[str]:
     names = ["preftune", "preftune.errors", "preftune.data.records", "preftune.config.schema", "preftune.config.file"]
     names += ["preftune.config.run", "preftune.cli.common.console", "preftune.cli.common.preload", "preftune.cli.main"]
-    for folder in ("data/formats", "feedback", "launch", "evaluation/reports"):
+    names += ["preftune.launch.background", "preftune.launch.listing", "preftune.launch.command"]
+    for folder in ("data/formats", "feedback", "evaluation/reports"):
         for path in sorted((SOURCE / folder).rglob("*.py")):
             if {"migrations", "app"} & set(path.parts):
                 continue

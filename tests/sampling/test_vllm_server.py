@@ -160,7 +160,7 @@ def test_one_that_dies_with_weights_of_no_file_gets_them_in_files(
     written.mkdir()
     (written / "fake.json").write_text("{}")
     with server(python, model, weights="ipc") as one:
-        monkeypatch.setattr(one, "prove", lambda *_: None)
+        monkeypatch.setattr(one, "verify_weights", lambda *_: None)
         monkeypatch.setattr(one, "write", lambda policy, tokenizer, scratch: scratch / "written")
         one.push(LanguageModel(tiny.model()), None, model)  # type: ignore[arg-type]
         one.services[0].child.kill()  # type: ignore[union-attr]

@@ -41,7 +41,7 @@ from studies.study_page import fill
 from tests import tiny
 
 SOME = [0, 1, 57, 1110, 1111, 11_110]
-NAMES = [name for name, module in STUDIES.items() if module == f"studies.{name}"]
+NAMES = [name for name, module in STUDIES.items() if hasattr(import_module(module).STUDY, "page")]
 
 
 @pytest.fixture(scope="module")

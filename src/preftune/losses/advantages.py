@@ -65,6 +65,7 @@ def k_step(rewards: Tensor, values: Tensor, mask: Tensor, k: int, gamma: float =
         returns += gamma**i * _shift_left(rewards, i)
 
     def restore_positions(compacted: Tensor) -> Tensor:
+        """Scatter values from the front of each row back to the positions of the valid tokens."""
         return _zero_outside_mask(torch.zeros_like(compacted).scatter(1, valid_first, compacted), mask)
 
     return restore_positions(returns - values), restore_positions(returns)
