@@ -243,9 +243,10 @@ def test_a_command_s_end_is_told_as_a_shell_tells_it(command: str, code: int, tm
 def test_it_does_not_outlive_a_preftune_that_is_killed(python: str, model: Path) -> None:
     (model / "fake.json").write_text(json.dumps({"child": True, "delay": 5.0}))
     code = (
-        "import torch\nfrom preftune.sampling.vllm.engine import *\n"
-        f"one = VllmServer(VllmConfig(python={python!r}), {str(model)!r}, frozenset(), compute=torch.float32)\n"
-        "one.start()\nprint(one.services[0].child.folder, flush=True)\nlist(one.generate([[3]], 1, Sampling(5)))\n"
+        "import torch\nfrom preftune.config.rollout import VllmConfig\n"
+        "from preftune.sampling.sampling import SamplingParams\nfrom preftune.sampling.vllm.engine import VllmSampler\n"
+        f"one = VllmSampler(VllmConfig(python={python!r}), {str(model)!r}, frozenset(), compute=torch.float32)\n"
+        "one.start()\nprint(one.services[0].child.folder, flush=True)\nlist(one.generate([[3]], 1, SamplingParams(5)))\n"
     )
     parent = subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, text=True)
     try:
