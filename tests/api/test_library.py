@@ -150,6 +150,7 @@ def test_unusable_models_and_tokenizers_are_rejected() -> None:
 
 @pytest.mark.parametrize("lora", [None, {"rank": 2}])
 @pytest.mark.parametrize("method", ["dpo", "reward"])
+@pytest.mark.usefixtures("auto_means_fp32")
 def test_to_transformers_gives_the_same_outputs_as_the_run(method: str, lora: dict[str, int] | None) -> None:
     run = preftune.train(method, model=tiny.model(), tokenizer=tiny.tokenizer(), output="run", lora=lora, **SETTINGS)
     model, _ = run.to_transformers()
