@@ -29,6 +29,6 @@ def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
     else:
         found = open_database(request.getfixturevalue("postgres"))
         with found.begin() as connection:
-            connection.exec_driver_sql("TRUNCATE persons, tasks, settings, events CASCADE")
+            connection.exec_driver_sql("TRUNCATE persons, tasks, settings, events, deployments CASCADE")
     yield found
     found.dispose()

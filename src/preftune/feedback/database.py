@@ -194,7 +194,7 @@ def _configure_sqlite(connection: Any, record: Any) -> None:
     """Configure a connection so that every commit is on disk before it is acknowledged."""
     connection.isolation_level = None  # `_begin_immediate` starts transactions, not the driver
     mode = "WAL" if sqlite3.sqlite_version_info >= MIN_WAL_VERSION else "TRUNCATE"
-    for pragma in (f"journal_mode={mode}", "synchronous=FULL", "foreign_keys=ON"):
+    for pragma in (f"journal_mode={mode}", "synchronous=FULL", "foreign_keys=ON", "secure_delete=ON"):
         connection.execute(f"PRAGMA {pragma}").close()
 
 

@@ -25,7 +25,7 @@ from sqlalchemy import (
     and_,
 )
 
-SCHEMA_VERSION = "0006"
+SCHEMA_VERSION = "0007"
 """Revision id of the latest migration."""
 
 
@@ -245,3 +245,55 @@ events = Table(
     Column("created", Float, nullable=False),
 )
 """The audit log: sign-ins, invitations, roles, withdrawals."""
+
+exchanges = Table(
+    "exchanges",
+    metadata,
+    _id_column(),
+    Column("completion_id", String, nullable=False, unique=True),
+    Column("source", String, nullable=False),  # serve, team, or the tool that it was imported from
+    Column("end_user", String),  # null if anonymous
+    Column("model", String, nullable=False),
+    Column("messages", JSON, nullable=False),  # the prompt, in the form of `items.prompt`
+    Column("question", Text, nullable=False),  # the last user message, for searching
+    Column("answer", Text, nullable=False),
+    Column("finished", Boolean, nullable=False),
+    Column("unanswered", Boolean, nullable=False),  # the assistant said that it does not know
+    Column("sources", JSON, nullable=False),
+    Column("regenerates", String),  # completion id of the answer that the user asked to replace
+    Column("created", Float, nullable=False),
+    Column("stored", Float, nullable=False),  # differs from `created` for imports; retention counts from here
+    Column("rating", Integer),  # 1 or -1
+    Column("comment", Text),
+    Column("correction", Text),  # written by the end user, and never trained on before a review
+    Column("review", String),  # corrected, sent or discarded
+    Column("reviewed_answer", Text),
+    _foreign_key("items", nullable=True),  # its copy in an annotation task
+    Column("updated", Float),  # when its feedback or review last changed; null if it has none
+    Index(None, "end_user"),
+    Index(None, "stored"),
+    Index(None, "updated"),
+    sqlite_autoincrement=True,  # models refer to these ids, so a deleted one must not be reused
+)
+"""Questions and answers of a deployed assistant, with the end users' feedback. Rows expire, and can be deleted."""
+
+deployments = Table(
+    "deployments",
+    metadata,
+    _id_column(),
+    Column("name", String, nullable=False, unique=True),
+    Column("location", Text, nullable=False),
+    Column("state", String, nullable=False),  # live, candidate, replaced, rejected or rolled_back
+    Column("share", Float, nullable=False),  # a candidate's share of the traffic
+    Column("previous", Integer),  # the model that was live when this one was promoted
+    Column("parent", Integer),  # the model that it was trained from
+    Column("exchanges", Text, nullable=False),  # ids of the exchanges that it was trained on, as `1-20 25`
+    Column("judgements", Text, nullable=False),  # likewise for annotations
+    Column("details", JSON, nullable=False),
+    Column("created", Float, nullable=False),
+    Column("promoted", Float),
+)
+"""The models that have served a project's users, or were trained to."""
+IS_SERVING = deployments.c.state.in_(("live", "candidate"))
+"""A unique index on this condition lets the database itself refuse a second live model or a second candidate."""
+Index("ix_deployments_serving", deployments.c.state, unique=True, sqlite_where=IS_SERVING, postgresql_where=IS_SERVING)

@@ -1,0 +1,233 @@
+"""The deployment record: the live model, a candidate with its share of the traffic, promotion and rollback.
+
+Each change is one transaction, and a unique index allows one live model, so a crash leaves exactly one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import time
+from collections.abc import Mapping, Set
+from dataclasses import dataclass
+from typing import Any, Literal
+
+from sqlalchemy import Connection, Engine, Row, func, insert, select, update
+
+from preftune.data.lineage import format_id_ranges, parse_id_ranges
+from preftune.errors import UserError
+from preftune.feedback.database import locked_transaction, log_event
+from preftune.feedback.schema import IS_SERVING, deployments, exchanges
+from preftune.language import t
+
+ModelState = Literal["live", "candidate", "replaced", "rejected", "rolled_back"]
+
+
+@dataclass(frozen=True, slots=True)
+class DeployedModel:
+    """A model that serves the project's users, has served them, or was trained to."""
+
+    id: int
+    name: str
+    """Unique in the project. Exchanges are recorded under it."""
+    location: str
+    """An absolute path, a Hub id or `URL#MODEL`."""
+    state: ModelState
+    share: float
+    """A candidate's share of the traffic."""
+    previous: int | None
+    """The id of the model that a rollback returns to."""
+    parent: int | None
+    """The id of the model that it was trained from."""
+    exchange_ranges: str
+    judgement_ranges: str
+    details: Mapping[str, Any]
+    created: float
+    promoted: float | None
+
+    @property
+    def exchanges(self) -> set[int]:
+        """The ids of the exchanges whose feedback it was trained on."""
+        return parse_id_ranges(self.exchange_ranges)
+
+    @property
+    def judgements(self) -> set[int]:
+        """The ids of the annotations that it was trained on."""
+        return parse_id_ranges(self.judgement_ranges)
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """The models that are serving now."""
+
+    live: DeployedModel | None
+    candidate: DeployedModel | None
+
+    def choose_model(self, end_user: str | None) -> DeployedModel | None:
+        """Return the model that answers a request. A user keeps their model for the whole A/B test."""
+        if self.candidate is None or not self.candidate.share:
+            return self.live
+        draw = random.random()
+        if end_user:
+            digest = hashlib.sha256(f"{self.candidate.id} {end_user}".encode(errors="replace")).digest()
+            draw = int.from_bytes(digest[:6]) / 2**48
+        return self.candidate if draw < self.candidate.share else self.live
+
+
+def get_deployment(engine: Engine) -> Deployment:
+    """Return the live model and the candidate, with one query."""
+    with engine.connect() as connection:
+        return _load_deployment(connection)
+
+
+def list_models(engine: Engine) -> list[DeployedModel]:
+    """Return all models of the deployment record, newest first."""
+    with engine.connect() as connection:
+        return [_row_to_model(row) for row in connection.execute(select(deployments).order_by(deployments.c.id.desc()))]
+
+
+def count_thumbs_by_model(engine: Engine) -> dict[str, tuple[int, int, int]]:
+    """Return each model's numbers of answers, thumbs up and thumbs down, by name."""
+    up, down = (func.count().filter(exchanges.c.rating == rating) for rating in (1, -1))
+    query = select(exchanges.c.model, func.count(), up, down).group_by(exchanges.c.model)
+    with engine.connect() as connection:
+        return {name: (answers, ups, downs) for name, answers, ups, downs in connection.execute(query)}
+
+
+def ensure_live_model(engine: Engine, location: str, name: str) -> DeployedModel:
+    """Return the live model. If the project has none yet, the model at `location` becomes it."""
+    with locked_transaction(engine) as connection:
+        live = _load_deployment(connection).live
+        if live is not None:
+            return live
+        return _make_live(connection, _insert_model(connection, location, name, "replaced"), None)
+
+
+def set_live_model(engine: Engine, location: str, name: str, by: int | None = None) -> DeployedModel:
+    """Make a model live without a comparison. A candidate is rejected, because it was compared with another model."""
+    with locked_transaction(engine) as connection:
+        known = select(deployments).where(deployments.c.location == location).order_by(deployments.c.id.desc())
+        row = connection.execute(known).first()
+        model = _row_to_model(row) if row else _insert_model(connection, location, name, "replaced")
+        if model.state == "live":
+            return model
+        return _make_live(connection, model, by)
+
+
+def add_candidate(
+    engine: Engine,
+    location: str,
+    name: str,
+    *,
+    parent: int,
+    exchange_ids: Set[int] = frozenset(),
+    judgement_ids: Set[int] = frozenset(),
+    details: Mapping[str, Any] | None = None,
+) -> DeployedModel:
+    """Record a model that was trained from the live model `parent`. It replaces any candidate, and gets no traffic.
+
+    Raises UserError if `parent` is no longer live.
+    """
+    with locked_transaction(engine) as connection:
+        live = _load_deployment(connection).live
+        if live is None or live.id != parent:
+            raise UserError("the live model changed during training", where=name, fix="Start the next round again.")
+        _change_state(connection, "candidate", "rejected")
+        lineage = {"exchanges": format_id_ranges(exchange_ids), "judgements": format_id_ranges(judgement_ids)}
+        return _insert_model(
+            connection, location, name, "candidate", parent=parent, details=dict(details or {}), **lineage
+        )
+
+
+def set_candidate_share(engine: Engine, share: float, by: int | None = None) -> DeployedModel:
+    """Send a share of the traffic to the candidate. Raises UserError if there is none or the share is out of range."""
+    if not 0 <= share < 1:
+        raise UserError("the candidate's share is at least 0 and less than 1", where="share", fix="Give 0.1 for 10%.")
+    with locked_transaction(engine) as connection:
+        candidate = _require_candidate(connection, None)
+        log_event(connection, by, "changed the A/B test", {"model": candidate.name, "share": f"{share:.0%}"})
+        return _update_model(connection, candidate.id, share=share)
+
+
+def promote_candidate(engine: Engine, expected: int | None = None, by: int | None = None) -> DeployedModel:
+    """Make the candidate live. Raises UserError if there is none, or if its id is not `expected`."""
+    with locked_transaction(engine) as connection:
+        return _make_live(connection, _require_candidate(connection, expected), by)
+
+
+def reject_candidate(engine: Engine, expected: int | None = None, by: int | None = None) -> DeployedModel:
+    """Reject the candidate, which ends its A/B test. Raises UserError as `promote_candidate` does."""
+    with locked_transaction(engine) as connection:
+        candidate = _require_candidate(connection, expected)
+        log_event(connection, by, "rejected a model", {"model": candidate.name})
+        return _update_model(connection, candidate.id, state="rejected", share=0.0)
+
+
+def roll_back(engine: Engine, expected: int | None = None, by: int | None = None) -> DeployedModel:
+    """Make the previous model live again, and return it. A candidate is rejected.
+
+    `expected` is the id of the model that the caller believes to be live, so that a double click rolls back once.
+
+    Raises UserError if another model is live, or there is no previous one.
+    """
+    with locked_transaction(engine) as connection:
+        live = _load_deployment(connection).live
+        if live is None or live.previous is None:
+            raise UserError("there is no earlier model to roll back to")
+        if expected not in (None, live.id):
+            raise UserError(t("the live model has changed: it is now {name}", live.name))
+        _change_state(connection, "candidate", "rejected")
+        _change_state(connection, "live", "rolled_back")
+        restored = _update_model(connection, live.previous, state="live")
+        log_event(connection, by, "rolled back a model", {"from": live.name, "to": restored.name})
+        return restored
+
+
+def _make_live(connection: Connection, model: DeployedModel, by: int | None) -> DeployedModel:
+    previous = _load_deployment(connection).live
+    # A model that returns leaves its old place in the rollback chain, which would otherwise become a cycle.
+    connection.execute(update(deployments).where(deployments.c.previous == model.id).values(previous=model.previous))
+    _change_state(connection, "candidate", "rejected")
+    _change_state(connection, "live", "replaced")
+    log_event(connection, by, "made a model live", {"model": model.name})
+    previous_id = previous.id if previous else None
+    return _update_model(connection, model.id, state="live", previous=previous_id, promoted=time.time())
+
+
+def _require_candidate(connection: Connection, expected: int | None) -> DeployedModel:
+    candidate = _load_deployment(connection).candidate
+    if candidate is None:
+        raise UserError("there is no candidate model", fix="Train one: preftune feedback next-round")
+    if expected not in (None, candidate.id):
+        raise UserError(t("the candidate has changed: it is now {name}", candidate.name))
+    return candidate
+
+
+def _load_deployment(connection: Connection) -> Deployment:
+    by_state = {row.state: _row_to_model(row) for row in connection.execute(select(deployments).where(IS_SERVING))}
+    return Deployment(by_state.get("live"), by_state.get("candidate"))
+
+
+def _change_state(connection: Connection, old: ModelState, new: ModelState) -> None:
+    connection.execute(update(deployments).where(deployments.c.state == old).values(state=new, share=0.0))
+
+
+def _update_model(connection: Connection, model: int, **values: Any) -> DeployedModel:
+    statement = update(deployments).where(deployments.c.id == model).values(**values).returning(deployments)
+    return _row_to_model(connection.execute(statement).one())
+
+
+def _insert_model(connection: Connection, location: str, name: str, state: ModelState, **values: Any) -> DeployedModel:
+    taken = set(connection.scalars(select(deployments.c.name)))
+    unique_name = name
+    number = 1
+    while unique_name in taken:
+        number += 1
+        unique_name = f"{name}-{number}"
+    row = {"name": unique_name, "location": location, "state": state, "share": 0.0, "created": time.time()}
+    row |= {"exchanges": "", "judgements": "", "details": {}, **values}
+    return _row_to_model(connection.execute(insert(deployments).values(row).returning(deployments)).one())
+
+
+def _row_to_model(row: Row[Any]) -> DeployedModel:
+    return DeployedModel(*row)
