@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from pathlib import Path
 from typing import Any
 
@@ -33,6 +34,11 @@ def test_pictures_are_uploaded_enlarged_and_judged_on_a_phone(
         first, second = browser.find_elements("css selector", ".response img")
         wait(lambda: first.get_property("naturalWidth") >= 40 and second.get_property("complete"))
         assert first.rect["x"] < 360 * 0.2 and second.rect["x"] > 360 * 0.8, "the second one is swiped in"
+        time.sleep(0.35)  # a click that comes sooner is ignored
+        browser.find_element("css selector", "[value=a]").click()
+        wait(lambda: second.rect["x"] < 360 * 0.2)
+        assert not load_valid_annotations(engine)[0], "the first tap only shows the picture that was not seen"
+        browser.execute_script("arguments[0].scrollIntoView({inline: 'start', block: 'nearest'})", first)
         first.click()
         zoomed = browser.find_element("css selector", "#zoom[open] img")
         assert zoomed.get_property("src") == first.get_property("src") and zoomed.rect["width"] == 360

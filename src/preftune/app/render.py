@@ -18,6 +18,7 @@ from starlette.responses import Response
 from starlette.staticfiles import StaticFiles
 from starlette.types import Scope
 
+from preftune.app.evidence import preview_evidence
 from preftune.app.markdown import render_formulas, render_markdown
 from preftune.app.passages import find_copied_phrases, passages_in_prompt
 from preftune.app.text_diff import highlight_new_lines
@@ -161,6 +162,7 @@ _environment.filters |= {
     "marked": format_span,
     "changed": highlight_new_lines,
     "told": passages_in_prompt,
+    "evidence": preview_evidence,
     "taken": find_copied_phrases,
     "sentences": format_as_sentences,
     "titled": display_task_name,

@@ -17,6 +17,7 @@ from fastapi.responses import HTMLResponse, Response
 
 from preftune.app import model_choices
 from preftune.app.accounts import Admin, FormText, Reader, get_engine, record_event, redirect, render_response
+from preftune.app.compare import load_comparison
 from preftune.data.formats.file_rows import SourceRow
 from preftune.data.lineage import parse_id_ranges
 from preftune.errors import UserError
@@ -68,7 +69,27 @@ def list_runs(request: Request, person: Reader) -> Response:
     """List all runs, newest first. Other jobs are listed only until they finish."""
     state = request.app.state
     jobs = [job for job in list_run_entries(state.runs) if job.run or job.state != "finished"]
-    return render_response(request, "runs.html", person, runs=jobs, root=str(state.runs), may_train=state.training)
+    return render_response(
+        request,
+        "runs.html",
+        person,
+        runs=jobs,
+        outcomes=_describe_comparisons(request, jobs),
+        root=str(state.runs),
+        may_train=state.training,
+    )
+
+
+def _describe_comparisons(request: Request, runs: Sequence[RunEntry]) -> dict[str, str]:
+    """Return what the comparison of each run's answers found. It says more than a training metric does."""
+    outcomes = {}
+    for run in runs:
+        if run.state != "finished" or run.run is None or run.model is None:
+            continue
+        compared = load_comparison(get_engine(request), request.app.state.runs, run.name)
+        if compared and (compared.warning or compared.verdict):
+            outcomes[run.name] = compared.warning or compared.sentence
+    return outcomes
 
 
 @router.get("/view")

@@ -27,7 +27,7 @@ from preftune.feedback import images, upload_content, uploads
 from preftune.feedback.column_roles import ROLES
 from preftune.feedback.documents import add_context_to_item
 from preftune.feedback.imports import import_annotations, infer_task_options
-from preftune.feedback.kinds import KINDS, split_steps
+from preftune.feedback.kinds import KINDS, split_names, split_steps
 from preftune.feedback.models import load_task_responses
 from preftune.feedback.new_items import Item
 from preftune.feedback.people import Person
@@ -155,6 +155,8 @@ def _merge_choices(before: Mapping[str, Any], form: Mapping[str, str]) -> dict[s
     choices = {**before, **{name: form[name] for name in _TEXT_FIELDS if name in form}}
     if "asks" in form:
         choices |= {name: form.get(name, "") for name in _CHECKBOX_FIELDS}
+        for name in _find_untouched_lists(form):
+            del choices[name]
     if form.get("kind") != form.get("was-kind"):
         choices["kind"] = form["kind"]
     task = form.get("into", "")
@@ -166,6 +168,15 @@ def _merge_choices(before: Mapping[str, Any], form: Mapping[str, str]) -> dict[s
     tables = before.get("tables", {})
     sheet = before.get("sheet", "")  # the choices for other sheets are kept
     return {**choices, "tables": {**tables, sheet: _merge_table_choices(tables.get(sheet, {}), form)}}
+
+
+def _find_untouched_lists(form: Mapping[str, str]) -> list[str]:
+    """Return the list fields that still hold their kind's default. Another kind must not inherit them."""
+    kind = KINDS.get(form["asks"])
+    if kind is None:
+        return []
+    shown = [name for name in ("attributes", "categories") if name in form]
+    return [name for name in shown if split_names(form[name]) == kind.options.get(name)]
 
 
 def _merge_table_choices(before: Mapping[str, Any], form: Mapping[str, str]) -> dict[str, Any]:

@@ -113,9 +113,10 @@ function prepare(main) {
   offerCorrections(main);
   keepMarks(form);
   showTaken(main);
-  // On a phone also short facts would push the answers off the screen: their first words stay, and one touch opens them.
+  // On a phone also short facts would push the buttons off the screen: the line that matters stays, and one touch opens them.
   if (matchMedia("(max-width: 40rem)").matches) main.querySelectorAll(".known[open]").forEach((facts) => (facts.open = false));
   zoomPictures(main);
+  showEveryPicture(form);
   const trouble = form.querySelector(".actions").appendChild(document.createElement("p"));
   trouble.className = "error";
   trouble.setAttribute("role", "alert");
@@ -506,6 +507,20 @@ function rangesOf(words, element) {
     range.setEnd(...place(match.index + match[0].length - 1));
     range.setEnd(range.endContainer, range.endOffset + 1);
     return range;
+  });
+}
+
+// On a phone pictures lie in a row that is swiped. A vote before the last one was on the screen brings it there instead.
+function showEveryPicture(form) {
+  const row = form.querySelector(".responses:has(.picture)");
+  if (!row) return;
+  let seen = false;
+  const look = () => (seen ||= row.scrollWidth - row.clientWidth - row.scrollLeft < row.clientWidth / 4);
+  row.addEventListener("scroll", look);
+  form.querySelector(".actions").addEventListener("click", (event) => {
+    if (!event.isTrusted || !event.target.closest("button") || look()) return;
+    event.preventDefault();
+    row.scrollBy({ left: row.clientWidth, behavior: "smooth" });
   });
 }
 
