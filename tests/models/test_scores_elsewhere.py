@@ -91,4 +91,4 @@ def test_an_encoder_scores_question_and_answer_as_the_pair_that_it_learned(tmp_p
         with pytest.raises(preftune.UserError, match="tokens"):
             judge.score("Who?", "a, " * 100)
         with pytest.raises(preftune.UserError, match=r"both directions.*decoder-only"):
-            runs.train(runs.command("reward", tmp_path / kind, tmp_path / "run"))
+            runs.train(runs.command("dpo", tmp_path / kind, tmp_path / "run"))

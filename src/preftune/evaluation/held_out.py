@@ -17,6 +17,7 @@ from preftune.config.choices import SystemTurns
 from preftune.config.judge import parse_judge_config
 from preftune.data import formats
 from preftune.data.formats.identity import hash_json
+from preftune.data.packing.pairs import PairTokenizer, remove_prompt_tokens
 from preftune.data.packing.steps import mask_segment_ends
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.reasons import describe_reason
@@ -41,6 +42,7 @@ from preftune.judges.judge import (
 from preftune.language import t
 from preftune.methods.process import convert_spans_to_step_labels, mask_to_labelled_steps
 from preftune.models import load
+from preftune.models.encoder_io import load_scoring_tokenizer
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.scoring import Scoring
@@ -144,7 +146,7 @@ def evaluate_model(request: EvaluationRequest, console: Console, read: formats.D
     if request.reference:
         reference = load.locate_model(request.reference)
     read = replace(read, examples=tuple(fill_in_sources(read.examples)))
-    tokenizer = load.load_tokenizer(source, system=request.system)
+    tokenizer = load_scoring_tokenizer(source, system=request.system)
     if reference is not None:
         load.require_same_tokens(reference, tokenizer, "reference model")
     scoring = load.read_saved_scoring(source) or Scoring()
@@ -185,6 +187,8 @@ def evaluate_model(request: EvaluationRequest, console: Console, read: formats.D
         del model  # free it before the next one is loaded
 
     values, data = _drop_non_finite(values, data)
+    if isinstance(tokenizer, PairTokenizer):
+        data = replace(data, tokenized=[remove_prompt_tokens(record) for record in data.tokenized])
     records = data.tokenized
     prompts = [formats.prompt_key(example) for example in data.examples]
     gold_scores = None

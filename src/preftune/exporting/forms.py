@@ -21,6 +21,7 @@ from preftune.exporting.write import NATIVE_TYPES, write_gguf
 from preftune.language import t
 from preftune.models import load
 from preftune.models.adapters import ADAPTER_CONFIG_FILE, BASE_MODEL_FOLDER, is_adapter, read_base_model_name
+from preftune.models.encoder_io import load_scoring_tokenizer
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.save import save_model
 from preftune.runs.directory import RunDirectory
@@ -122,7 +123,7 @@ def _export_gguf(
 
 def _load_tokenizer_with_documents(source: load.ModelSource, documents: str | Path | None) -> ChatTokenizer:
     """Load the model's tokenizer, and embed any documents at the start of its chat template."""
-    tokenizer = load.load_tokenizer(source)
+    tokenizer = load_scoring_tokenizer(source)
     if documents:
         text = open_retriever(documents).whole()
         count = len(tokenizer.encode_text(text))

@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
-from typing import Any
 
 import numpy as np
 import torch
 from scipy.special import expit
-from torch import nn
 
 from preftune.data.packing.chat import TokenizedCounts
+from preftune.data.packing.pairs import encode_pair, get_prompt_limit, get_response_token_type
 from preftune.data.packing.steps import mask_segment_ends
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.reasons import get_reason_meaning
-from preftune.data.records import Example, Message, Response
+from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.losses.process import over_steps
 from preftune.models import load
+from preftune.models.encoder import count_positions, ignores_padding, keep_head_in_fp32
+from preftune.models.encoder_io import load_encoder_classifier
 from preftune.models.open import open_reward_model
 from preftune.models.scoring import read_scoring
 from preftune.models.values import compute_response_values, compute_token_values
@@ -165,17 +165,18 @@ class EncoderRewardJudge:
         if not load.is_reward_model(source):
             fix = "Take a classifier or a cross-encoder, whose last layer gives scores."
             raise UserError("this is no reward model: it has no score head", where=source.name, fix=fix)
-        self.model = load.load_classifier(source, label=label).to(device)
+        self.model = load_encoder_classifier(source, label=label).to(device)
         self.label = label
         if self.model._can_set_attn_implementation():
             self.model.set_attn_implementation("sdpa" if self.model._supports_sdpa else "eager")
-        _keep_head_in_fp32(self.model)
+        keep_head_in_fp32(self.model)
         self.scoring = read_scoring(self.model.config, self.model.config.num_labels, source.name)
         self.tokenizer = load.read_tokenizer(source)
+        self.response_token_type = get_response_token_type(self.tokenizer)
         self.fingerprint = load.hash_model_files(source)
         self.compute = compute
-        self.budget = tokens_per_microbatch
-        self.positions = _count_positions(self.model)
+        self.budget = tokens_per_microbatch if ignores_padding(self.model) else 1
+        self.positions = count_positions(self.model) or math.inf
         self.max_length = math.inf if any_length else max_length
         self.any_length = any_length
 
@@ -215,18 +216,11 @@ class EncoderRewardJudge:
         prompt = example.prompt
         if self.label:
             return dict(self.tokenizer(prompt + response.text if isinstance(prompt, str) else response.text))
-        if self.tokenizer.chat_template:
-            turns = [Message("user", prompt)] if isinstance(prompt, str) else prompt
-            conversation = [*turns, Message("assistant", response.text)]
-            messages = [{"role": turn.role, "content": turn.content} for turn in conversation]
-            text = self.tokenizer.apply_chat_template(messages, tokenize=False)
-            start_token = self.tokenizer.cls_token or self.tokenizer.bos_token
-            return dict(self.tokenizer(text, add_special_tokens=not (start_token and text.startswith(start_token))))
-        if isinstance(prompt, str):
-            question = prompt
-        else:
-            question = "\n".join(turn.content for turn in prompt)
-        return dict(self.tokenizer(question, response.text))
+        pair = encode_pair(self.tokenizer, prompt, response.text).drop_prompt_start(get_prompt_limit(self.tokenizer))
+        inputs = {"input_ids": pair.ids.tolist(), "attention_mask": [1] * len(pair.ids)}
+        if self.response_token_type:
+            inputs["token_type_ids"] = (pair.segment * self.response_token_type).tolist()
+        return inputs
 
     @torch.no_grad()
     def _score(self, texts: list[dict[str, list[int]]]) -> list[float]:
@@ -236,28 +230,3 @@ class EncoderRewardJudge:
         combined = self.scoring.combine(logits if self.scoring.heads > 1 else logits[:, 0])
         scores: list[float] = self.scoring.final(combined).tolist()
         return scores
-
-
-def _keep_head_in_fp32(classifier: Any) -> None:
-    """Exclude the pooler and the head from autocast. bf16 has 8 significant bits, so close scores would tie."""
-    encoder = classifier.base_model
-    layers = [child for child in classifier.children() if child is not encoder]
-    if isinstance(getattr(encoder, "pooler", None), nn.Module):
-        layers.append(encoder.pooler)
-    for layer in layers:
-        layer.forward = partial(_call_in_fp32, layer.forward)
-
-
-def _call_in_fp32(forward: Callable[..., Any], states: torch.Tensor, *args: Any, **kwargs: Any) -> Any:
-    with torch.autocast(states.device.type, enabled=False):
-        return forward(states.float(), *args, **kwargs)
-
-
-def _count_positions(model: nn.Module) -> float:
-    """Return the number of absolute positions of the model, or infinity if it uses relative ones."""
-    positions = math.inf
-    for name, module in model.named_modules():
-        if name.endswith("position_embeddings") and isinstance(module, nn.Embedding):
-            reserved = 0 if module.padding_idx is None else module.padding_idx + 1  # RoBERTa starts after padding
-            positions = min(positions, module.num_embeddings - reserved)
-    return positions

@@ -57,6 +57,13 @@ class BaseRewardOptions(Options):
         ),
     )
     freeze: Freeze = False
+    head_init: Literal["auto", "zero", "random"] = Field(
+        "auto",
+        description=(
+            "initial weights of a new score head; with zero, the pairwise loss starts at ln 2; auto = zero for an "
+            "encoder and with `freeze`, else random"
+        ),
+    )
 
     @model_validator(mode="after")
     def _learns(self) -> BaseRewardOptions:

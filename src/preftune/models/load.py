@@ -318,9 +318,7 @@ def _require_decoder(source: ModelSource) -> None:
         what = t("{type} is an encoder-decoder model", config.model_type)  # type: ignore[union-attr]
         raise UserError(what, where=source.name, fix="Use a decoder-only language model.")
     if is_bidirectional_encoder(source):
-        fix = "Use a decoder-only language model."
-        if is_reward_model(source):
-            fix += " This one can only judge answers."
+        fix = "Use a decoder-only language model. An encoder can only be a reward model: see `preftune train reward`."
         raise UserError(
             "this model reads texts in both directions, so it cannot write them", where=source.name, fix=fix
         )
@@ -333,7 +331,11 @@ def is_bidirectional_encoder(source: ModelSource) -> bool:
     if source.gguf:
         return False
     with _wrap_loading_errors(source):
-        config = read_config(source)
+        return is_encoder_config(read_config(source))
+
+
+def is_encoder_config(config: Any) -> bool:
+    """Return whether a transformers config is that of a bidirectional encoder."""
     return type(config) in MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
 
 
@@ -448,6 +450,13 @@ def read_config(source: ModelSource) -> Any:
     return AutoConfig.from_pretrained(source.path, **source.options)
 
 
+def load_with_new_tensors(model_class: Any, source: ModelSource, config: Any, new: tuple[str, ...]) -> Any:
+    """Load a model in fp32 with its default attention. Missing tensors are initialised if `new` names them."""
+    _ = source.whole  # download now, while the progress bar is visible
+    with _wrap_loading_errors(source):
+        return _load(model_class, source, config, "sdpa", torch.float32, new)
+
+
 def _load(
     model_class: Any, source: ModelSource, config: Any, attention: str, dtype: torch.dtype, new: tuple[str, ...] = ()
 ) -> Any:
@@ -498,7 +507,7 @@ def is_reward_model(source: ModelSource) -> bool:
             return True
     for file in sorted(Path(source.path).glob("*.safetensors")):
         for name, shape in adapters.read_tensor_shapes(file).items():
-            if len(shape) == 2 and shape[0] == 1 and ".layers." not in name:
+            if len(shape) == 2 and shape[0] == 1 and ".layers." not in name and "embeddings" not in name:
                 raise UserError(
                     t(
                         "this looks like a reward model, but transformers does not know its head {name} {shape}",

@@ -10,7 +10,7 @@ from typing import Any, Literal
 
 import torch
 from torch import nn
-from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING
+from transformers import MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING, AutoModelForSequenceClassification
 
 from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
@@ -18,6 +18,8 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.cpu.layers import use_memory_efficient_layers
+from preftune.models.encoder import EncoderRewardModel
+from preftune.models.encoder_io import choose_trainable_weights, open_encoder_reward_model
 from preftune.models.fused import enable_fused_kernels
 from preftune.models.layout import HIDDEN_STATE_TOLERANCE, choose_layout, make_probe_records
 from preftune.models.load import (
@@ -25,6 +27,8 @@ from preftune.models.load import (
     disable_dropout,
     find_score_head,
     get_language_model_class,
+    is_bidirectional_encoder,
+    is_encoder_config,
     is_reward_model,
     load_causal_lm,
     load_classifier,
@@ -78,15 +82,19 @@ def open_reward_model(
     model that cannot be used.
     """
     source = _to_model_source(model)
+    is_encoder = is_bidirectional_encoder(source)
+    if language_head and (is_encoder or is_reward_model(source)):
+        fix = "Start from the language model, or turn that part of the loss off."
+        raise UserError("a reward model has no language head, and the loss needs one", where=source.name, fix=fix)
+    if is_encoder:
+        encoder = open_encoder_reward_model(source, compute=compute, new_head=new_head, scoring=scoring, label=label)
+        _override_scoring(source, encoder, scoring)
+        _prepare_encoder(encoder, lora, recompute_activations, frozen)
+        return encoder.to(device)
     if is_reward_model(source):
-        if language_head:
-            fix = "Start from the language model, or turn that part of the loss off."
-            raise UserError("a reward model has no language head, and the loss needs one", where=source.name, fix=fix)
         classifier = load_classifier(source, label=label)
         reward = RewardModel(classifier, head=find_score_head(classifier)[1], compute=compute)
-        if scoring is not None:
-            _require_same_heads(source, reward.scoring, scoring)
-            reward.scoring = scoring
+        _override_scoring(source, reward, scoring)
     elif new_head is None:
         raise UserError(
             "this is no reward model: it has no score head",
@@ -113,6 +121,20 @@ def open_reward_model(
         reward.head.requires_grad_(True)
     _prepare_model(reward, device, lora, recompute_activations)
     return reward
+
+
+def _override_scoring(source: ModelSource, model: RewardModel, scoring: Scoring | None) -> None:
+    if scoring is not None:
+        _require_same_heads(source, model.scoring, scoring)
+        model.scoring = scoring
+
+
+def _prepare_encoder(
+    model: EncoderRewardModel, lora: LoraConfig | None, recompute_activations: bool, frozen: bool
+) -> None:
+    choose_trainable_weights(model, lora=lora, frozen=frozen)
+    if recompute_activations:
+        _recompute_activations(model)
 
 
 def _to_model_source(model: str | ModelSource) -> ModelSource:
@@ -173,6 +195,13 @@ def build_meta_model(
     In a `frozen` model only the score head is trained.
     """
     disable_dropout(architecture)
+    if is_encoder_config(architecture):
+        architecture.num_labels = 1
+        with torch.device("meta"):
+            classifier = AutoModelForSequenceClassification.from_config(architecture, dtype=torch.float32)
+            encoder = EncoderRewardModel(classifier, compute=compute, scoring=Scoring())
+            _prepare_encoder(encoder, lora, recompute_activations, frozen)
+        return encoder, []  # no weights are stored in a smaller dtype
     with torch.device("meta"):
         inner = get_language_model_class(architecture).from_config(
             architecture, attn_implementation=PACKED_ATTENTION_NAME, dtype=torch.float32

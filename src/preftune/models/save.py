@@ -18,6 +18,8 @@ from transformers.core_model_loading import revert_weight_conversion
 from transformers.modeling_utils import remove_tied_weights_from_state_dict
 
 from preftune.data.packing.chat import ChatTokenizer
+from preftune.models.encoder import EncoderRewardModel
+from preftune.models.encoder_io import add_head_to_adapter
 from preftune.models.load import find_score_head, get_classifier_class, silence_transformers
 from preftune.models.lora import TensorFactory, lazy_merged_state_dict, merged_state_dict
 from preftune.models.policy import LanguageModel, RewardModel
@@ -71,6 +73,9 @@ def _write_model_files(
     served: torch.dtype | None,
 ) -> None:
     """Write everything to `path`, which will be renamed to `final_path`."""
+    if isinstance(model, EncoderRewardModel):
+        _save_encoder(model, tokenizer, path, final_path)
+        return
     adapter = model.backbone.adapter
     if adapter is not None and served is None:
         head = model.head if isinstance(model, RewardModel) else None
@@ -168,7 +173,20 @@ def _original_config(model: Any) -> Any:
     return config
 
 
-def _save_classifier(model: RewardModel, tokenizer: ChatTokenizer, path: Path, dtype: torch.dtype) -> None:
+def _save_encoder(model: EncoderRewardModel, tokenizer: ChatTokenizer, path: Path, final_path: Path) -> None:
+    """Write an encoder reward model in fp32, with its tokenizer and any adapter."""
+    if model.backbone.adapter is not None:
+        model.backbone.adapter.save(path / "adapter", final_path / "adapter")
+        add_head_to_adapter(model, path / "adapter")
+    with torch.device("meta"):
+        classifier = type(model.hf)(_build_classifier_config(model))
+    classifier.save_pretrained(path, state_dict=merged_state_dict(model.hf))
+    write_config_dtype(path, torch.float32)
+    tokenizer.tokenizer.save_pretrained(path)
+
+
+def _build_classifier_config(model: RewardModel) -> Any:
+    """Return the config of a reward model as a sequence classifier, with its labels and its scoring."""
     config = _original_config(model.hf)
     labels = model.scoring.attributes or ("reward",)
     config.num_labels = len(labels)
@@ -179,7 +197,11 @@ def _save_classifier(model: RewardModel, tokenizer: ChatTokenizer, path: Path, d
     scoring = model.scoring.to_config()
     if scoring:
         setattr(config, SCORING_CONFIG_KEY, scoring)
+    return config
 
+
+def _save_classifier(model: RewardModel, tokenizer: ChatTokenizer, path: Path, dtype: torch.dtype) -> None:
+    config = _build_classifier_config(model)
     padded = copy_with_pad_token(tokenizer)
     text_config = config.get_text_config()
     pad = padded.pad_token_id

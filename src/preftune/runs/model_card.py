@@ -22,6 +22,7 @@ from preftune.runs.usage_examples import (
     build_usage_examples,
     portable_model_name,
     read_score_formula,
+    reads_text_pairs,
     usage_examples_to_markdown,
 )
 from preftune.utils.durable import write_atomically
@@ -44,7 +45,8 @@ def write_model_card(directory: RunDirectory, step: int | None = None) -> None:
         evaluations = [row for row in evaluations if row["step"] <= step]
     kind = detect_pipeline_tag(directory.final)
     formula = read_score_formula(directory.final)
-    text = render_model_card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula)
+    text_pairs = reads_text_pairs(directory.path / FINAL)
+    text = render_model_card(directory.path.resolve().name, manifest, evaluations[-1:], kind, formula, text_pairs)
     write_atomically(directory.final / CARD_FILE, text.encode())
 
 
@@ -68,7 +70,8 @@ def detect_pipeline_tag(model: Path) -> str:
 
 def usage_examples_for_folder(folder: Path, model: str, name: str) -> tuple[UsageExample, ...]:
     """Return usage examples for the model in `folder`, called `model` in commands and `name` in other programs."""
-    return build_usage_examples(model, name, detect_pipeline_tag(folder), read_score_formula(folder))
+    kind = detect_pipeline_tag(folder)
+    return build_usage_examples(model, name, kind, read_score_formula(folder), text_pairs=reads_text_pairs(folder))
 
 
 def render_model_card(
@@ -77,6 +80,7 @@ def render_model_card(
     evaluations: Sequence[Mapping[str, Any]],
     kind: str = TEXT_GENERATION,
     formula: str = "logits[0]",
+    text_pairs: bool = False,
 ) -> str:
     """Render the card. `kind` is the pipeline tag, and `formula` how a reward model computes its score."""
     from huggingface_hub import ModelCardData
@@ -109,7 +113,7 @@ def render_model_card(
         f"---\n{data.to_yaml()}\n---\n",
         f"# {name}\n",
         f"{source}, trained with `{run.method}` by Preftune{purpose}.\n",
-        _render_usage_section(".", portable_model_name(name), kind, formula),
+        _render_usage_section(".", portable_model_name(name), kind, formula, text_pairs),
         *(_render_results_table(row) for row in evaluations),
         f"## Data\n\n| file | SHA-256 |\n| --- | --- |\n{files}",
         f"## Settings\n\n<details><summary>All settings</summary>\n\n```json\n{settings}\n```\n\n</details>\n\n"
@@ -118,9 +122,9 @@ def render_model_card(
     return "\n".join(parts)
 
 
-def _render_usage_section(model: str, name: str, kind: str, formula: str) -> str:
+def _render_usage_section(model: str, name: str, kind: str, formula: str, text_pairs: bool) -> str:
     """Render the usage section, for the model's folder (`model` is ".") or for its name on the Hub."""
-    examples = build_usage_examples(model, name, kind, formula)
+    examples = build_usage_examples(model, name, kind, formula, text_pairs=text_pairs)
     if model == ".":
         return f"{_USAGE_HEADING}In the folder of this file:\n\n{usage_examples_to_markdown(examples)}"
     return _USAGE_HEADING + usage_examples_to_markdown(
@@ -143,7 +147,8 @@ def adapt_card_for_hub(text: str, repo: str, formula: str = "logits[0]") -> str:
     )
     next_heading = re.search(r"^## ", after, re.MULTILINE)
     rest = after[next_heading.start() :] if next_heading else ""
-    return f"{before}{_render_usage_section(repo, portable_model_name(repo), kind, formula)}\n{rest}"
+    text_pairs = 'truncation="only_first"' in after
+    return f"{before}{_render_usage_section(repo, portable_model_name(repo), kind, formula, text_pairs)}\n{rest}"
 
 
 def _render_results_table(row: Mapping[str, Any]) -> str:

@@ -58,8 +58,27 @@ def read_score_formula(model: Path) -> str:
     return f"({formula}).sigmoid()" if scoring.get("probability") else formula
 
 
+def reads_text_pairs(model: Path) -> bool:
+    """Return whether a trained reward model is an encoder that reads text pairs. All others have a chat template."""
+    config = model / "tokenizer_config.json"
+    if not config.is_file() or any(model.glob("*chat_template*")):
+        return False
+    settings = json.loads(config.read_text(encoding="utf-8"))
+    return settings.get("truncation_side") == "left" and not settings.get("chat_template")
+
+
+_SCORE_CONVERSATION = (
+    'turns = [{"role": "user", "content": "Hello!"}, {"role": "assistant", "content": "Hi, how can I help?"}]\n'
+    'logits = model(**tokenizer.apply_chat_template(turns, return_tensors="pt", return_dict=True)).logits[0]\n'
+)
+_SCORE_PAIR = (
+    'inputs = tokenizer("Hello!", "Hi, how can I help?", truncation="only_first", return_tensors="pt")\n'
+    "logits = model(**inputs).logits[0]\n"
+)
+
+
 def build_usage_examples(
-    model: str, name: str, kind: str = TEXT_GENERATION, formula: str = "logits[0]"
+    model: str, name: str, kind: str = TEXT_GENERATION, formula: str = "logits[0]", *, text_pairs: bool = False
 ) -> tuple[UsageExample, ...]:
     """Build the usage examples for `model`, a folder or a Hub name.
 
@@ -82,10 +101,7 @@ def build_usage_examples(
                 "from transformers import AutoModelForSequenceClassification, AutoTokenizer\n\n"
                 f"tokenizer = AutoTokenizer.from_pretrained({python_name})\n"
                 f"model = AutoModelForSequenceClassification.from_pretrained({python_name})\n"
-                'turns = [{"role": "user", "content": "Hello!"}, '
-                '{"role": "assistant", "content": "Hi, how can I help?"}]\n'
-                'logits = model(**tokenizer.apply_chat_template(turns, return_tensors="pt", return_dict=True))'
-                ".logits[0]\n"
+                f"{_SCORE_PAIR if text_pairs else _SCORE_CONVERSATION}"
                 f"print(({formula}).item())",
                 "python",
             ),

@@ -18,6 +18,7 @@ from preftune.config.run import RunConfig
 from preftune.config.schema import find_closest
 from preftune.data.packing.batch import plan_microbatches
 from preftune.data.packing.chat import ChatTokenizer, split_turns
+from preftune.data.packing.pairs import PairTokenizer
 from preftune.data.packing.tokenized_record import TokenizedRecord, split_assistant_turns
 from preftune.data.records import Example
 from preftune.errors import UserError
@@ -48,12 +49,13 @@ def run_checks(setup: OfflineSetup, *, everything: bool) -> Iterator[CheckResult
         first_keys = {_example_key(record) for record in tokenized[:QUICK_CHECK_RECORDS]}
         records = [record for record in tokenized if _example_key(record) in first_keys]
     yield CheckResult("records", bool(tokenized), setup.train.sentence())
-    yield _check_single_bos(setup, records)
-    turns = records
-    if setup.loss.token_scores:  # the loss mask covers only the ends of steps
-        turns = [replace(record, loss_mask=None) for record in records]
-    yield _check_eos(setup, turns)
-    yield _check_round_trip(setup, turns)
+    if not isinstance(setup.tokenizer, PairTokenizer):  # an encoder's tokenizer adds its special tokens itself
+        yield _check_single_bos(setup, records)
+        turns = records
+        if setup.loss.token_scores:  # the loss mask covers only the ends of steps
+            turns = [replace(record, loss_mask=None) for record in records]
+        yield _check_eos(setup, turns)
+        yield _check_round_trip(setup, turns)
     yield _check_loss_tokens(records)
     count = 8 if everything else 2
     shortest = sorted(tokenized, key=lambda record: record.tokens)[:count]

@@ -28,6 +28,7 @@ from preftune.runs.directory import FINAL
 from preftune.runs.job import Job
 from preftune.runs.resume import ResumeState, restore_original_settings
 from preftune.training.check import CheckResult, print_check_result
+from preftune.training.model_defaults import apply_model_defaults
 from preftune.utils.device import precision_notices
 
 
@@ -78,7 +79,8 @@ def train_run(name: str, config: RunConfig, console: Console) -> None:
     with Job(config, console) as job:
         resume = job.resume_state
         # Entering the job uses only settings that may change on resume, so the others can be restored under its lock.
-        job.config = config = restore_original_settings(config, job.console, resume)
+        config = restore_original_settings(apply_model_defaults(config), job.console, resume)
+        job.config = config
         run = prepare_run(name, config, job.world, resume)
         _print_notices(name, config, run, job.world, job.console)
         split_rule = choose_split_rule(config, resume)

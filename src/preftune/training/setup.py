@@ -25,6 +25,7 @@ from preftune.judges.answers import final_answer
 from preftune.language import t
 from preftune.methods import Method, RecordLoss
 from preftune.models import load
+from preftune.models.encoder_io import load_pair_tokenizer
 from preftune.models.layout import require_sequence_parallel_support
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
@@ -35,6 +36,7 @@ from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Learner
 from preftune.training.legacy_records import require_same_records, tokenize_for_loss
 from preftune.training.memory import lora_replica_fits
+from preftune.training.model_defaults import choose_head_init, trains_encoder
 from preftune.training.reference import RunningAverage, make_reference
 from preftune.utils.device import compute_dtype, seed_everything
 
@@ -92,6 +94,8 @@ def load_training_tokenizer(
     source: load.ModelSource, config: RunConfig, resume: ResumeState | None = None
 ) -> ChatTokenizer:
     """Load the tokenizer of the model to train, with the chat template and prompt format of the config."""
+    if trains_encoder(config):
+        return _load_encoder_tokenizer(source, config)
     data = config.data
     resume = resume or ResumeState.read(config)
     tokenizer = load.load_tokenizer(
@@ -99,6 +103,21 @@ def load_training_tokenizer(
     )
     if resume.has_legacy_rules and not tokenizer.has_template:
         tokenizer.keep_plain_prompts()
+    return tokenizer
+
+
+def _load_encoder_tokenizer(source: load.ModelSource, config: RunConfig) -> ChatTokenizer:
+    """Load the tokenizer of an encoder reward model. Raises UserError for settings that need a decoder."""
+    needs_decoder = {
+        "chat_template": config.chat_template is not None,
+        "shard": config.shard == "full",
+        "method.imitation": config.method.imitation > 0,
+    }
+    for name, is_set in needs_decoder.items():
+        if is_set:
+            raise UserError("this setting does not apply to an encoder", where=name, fix="Leave it out.")
+    tokenizer = load_pair_tokenizer(source)
+    tokenizer.truncate_prompts_at(config.max_length)
     return tokenizer
 
 
@@ -277,7 +296,7 @@ def load_trainable_model(
         source,
         compute=compute,
         device=device,
-        new_head="zero" if config.frozen else "random",
+        new_head=choose_head_init(config),
         scoring=loss.scoring(config.method),
         language_head=loss.language_head(config.method),
         lora=config.lora,
