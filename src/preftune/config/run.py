@@ -348,6 +348,21 @@ class RunConfig(Section):
         ),
     )
     chat_template: Text | None = Field(None, description="Jinja file to use instead of the tokenizer's chat template.")
+    response_format: Literal["template", "verbatim"] = Field(
+        "template",
+        description=(
+            "template = train responses exactly as the chat template renders them; verbatim = append their text to "
+            "the generation prompt unchanged."
+        ),
+    )
+    router_aux_loss_coef: float | None = Field(
+        None,
+        ge=0,
+        description=(
+            "Weight of the load-balancing loss of a mixture-of-experts model; null = the value in the model's "
+            "config, 0 = off."
+        ),
+    )
     max_bad_steps: int = Field(
         3, ge=0, description="Steps with a non-finite loss or gradient to skip before the run stops."
     )
