@@ -38,8 +38,8 @@ JUDGES = {
 
 def simulate() -> None:
     """Print the mean raw and length-controlled win rates, and the coverage of the interval."""
-    print(f"judge | length ratio | prompts | raw | length-controlled (truth {TRUE_WIN_RATE:.0%}) | coverage")
-    for (name, bias), ratio, prompts in product(JUDGES.items(), (1.0, 1.5, 3.0), (100, 400)):
+    print(f"judge | length ratio | prompts | raw | length-controlled (truth {TRUE_WIN_RATE:.0%}) | covers | no interval")
+    for (name, bias), ratio, prompts in product(JUDGES.items(), (1.0, 1.5, 2.0, 2.4, 3.0), (100, 400)):
         rng = np.random.default_rng(0)
         rows = []
         for _ in range(RUNS):
@@ -48,9 +48,10 @@ def simulate() -> None:
             second = typical * rng.lognormal(0, 0.4, prompts)
             outcomes = rng.random(prompts) < expit(logit(TRUE_WIN_RATE) + bias(first, second))
             estimate = length_controlled_win_rate(outcomes, first - second, range(prompts))
-            rows.append((outcomes.mean(), estimate.value, estimate.low <= TRUE_WIN_RATE <= estimate.high))
-        raw, controlled, coverage = np.mean(rows, axis=0)
-        print(f"{name} | {ratio} | {prompts} | {raw:.1%} | {controlled:.1%} | {coverage:.1%}")
+            covers = estimate.low <= TRUE_WIN_RATE <= estimate.high
+            rows.append((outcomes.mean(), estimate.value, covers, np.isnan(estimate.low)))
+        raw, controlled, coverage, withheld = np.mean(rows, axis=0)
+        print(f"{name} | {ratio} | {prompts} | {raw:.1%} | {controlled:.1%} | {coverage:.1%} | {withheld:.1%}")
 
 
 def read_annotations(path: str) -> dict[str, np.ndarray]:

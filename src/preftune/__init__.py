@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from preftune.abstention.questions import write_questions
     from preftune.api.compare import Comparison
     from preftune.api.data import Records, read
+    from preftune.api.debias import debias
     from preftune.api.evaluate import evaluate
     from preftune.api.evaluation import Evaluation
     from preftune.api.head_to_head import compare
@@ -50,6 +51,7 @@ __all__ = [
     "UserError",
     "compare",
     "converse",
+    "debias",
     "evaluate",
     "export",
     "know",
@@ -66,6 +68,7 @@ __all__ = [
 _MODULES = {
     "preftune.api.compare": ("Comparison",),
     "preftune.api.data": ("Records", "read"),
+    "preftune.api.debias": ("debias",),
     "preftune.api.models": ("Policy", "Reward", "load_policy", "load_reward"),
     "preftune.api.sweep": ("Sweep", "sweep"),
     "preftune.api.training": ("Run", "train"),

@@ -15,7 +15,6 @@ from scipy.stats import binom, binomtest
 import preftune
 from preftune.cli.main import run as main
 from preftune.errors import UserError
-from preftune.evaluation import verdict as module
 from preftune.evaluation.ratings import ModelComparison
 from preftune.evaluation.verdict import (
     MAX_EXTRA_QUESTIONS,
@@ -28,6 +27,7 @@ from preftune.evaluation.verdict import (
     min_detectable_win_rate,
     sign_flip_test,
 )
+from preftune.evaluation.verdict.sequential import compute_evidence_threshold
 from preftune.feedback.models import rank_models
 from preftune.statistics import accuracy_ci, betting_e_value
 from tests import tiny
@@ -106,7 +106,7 @@ def looks(rng: np.random.Generator, people: int, blocks: int, questions: int, pr
                 counts[question] += 1
                 means[:, question] = won[:, question, person] / (person + 1)
                 times = np.stack([np.isclose(means[:, counts > 0], level).sum(1) for level in levels], 1)
-                told |= betting_e_value(levels, times) >= module._evidence_threshold(
+                told |= betting_e_value(levels, times) >= compute_evidence_threshold(
                     np.repeat(np.arange(size), counts).tolist(), 0.95
                 )
     return told
@@ -132,7 +132,7 @@ def test_the_looks_are_those_of_verdicts() -> None:
         outcomes = rng.choice([0.0, 0.5, 1.0], 60, p=[0.15, 0.2, 0.65])
         means = [outcomes[[name == one for name in names]].mean() for one in set(names)]
         assert decide_verdict(outcomes, None, names).decided == (
-            betting_e_value(means) >= module._evidence_threshold(names, 0.95)
+            betting_e_value(means) >= compute_evidence_threshold(names, 0.95)
         )
 
 

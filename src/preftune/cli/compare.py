@@ -185,25 +185,29 @@ def describe_run_comparison(result: RunComparison) -> str:
 
 
 def build_win_rate_table(result: Comparison) -> Table:
-    """Return a table with the win rate of each pair of models."""
+    """Return a table with the raw and the length-controlled win rate of each pair of models."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
 
     from preftune.evaluation.reports.formatting import format_interval, format_percent
 
-    caption = t("Win rates count a tie as half a win. The interval holds however often you look.")
-    rows = Table(box=box.SIMPLE, caption=caption, caption_justify="left")
-    rows.add_column(t("models"))
-    interval_title = t("{level:.0%} interval", result.standings.longer_wins.level)
-    for name in (t("better"), t("tie"), t("worse"), t("win rate"), interval_title, t("at equal length")):
-        rows.add_column(name, justify="right")
+    caption = t(
+        "A tie counts as half a win. Below each rate is its {level:.0%} interval; that of the win rate stays valid "
+        "however often you look.",
+        result.standings.longer_wins.level,
+    )
+    rows = Table(box=box.SIMPLE, caption=caption, caption_justify="left", collapse_padding=True)
+    rows.add_column(t("models"), overflow="fold")
+    for name in (t("better"), t("tie"), t("worse"), t("win rate"), t("length-controlled")):
+        rows.add_column(name, justify="right", no_wrap=True)
     for duel in result.standings.duels:
-        rate = duel.win_rate
         counts = (str(duel.wins), str(duel.ties), str(duel.losses))
-        bounds = format_interval(rate.low, rate.high, "accuracy")
-        pair = Text(t("{first} against {second}", duel.first, duel.second))
-        rows.add_row(pair, *counts, format_percent(rate.value), bounds, format_percent(duel.equal_length.value))
+        rates = [
+            f"{format_percent(rate.value)}\n{format_interval(rate.low, rate.high, 'accuracy')}"
+            for rate in (duel.win_rate, duel.equal_length)
+        ]
+        rows.add_row(Text(t("{first} against {second}", duel.first, duel.second)), *counts, *rates)
     return rows
 
 

@@ -56,6 +56,13 @@ class BaseRewardOptions(Options):
             "over all; measured on the held-out records if there are any, else on the training records"
         ),
     )
+    debias_length: bool = Field(
+        False,
+        description=(
+            "after training, fit how scores depend on response length; Preftune subtracts this length bias wherever "
+            "the model scores responses"
+        ),
+    )
     freeze: Freeze = False
     head_init: Literal["auto", "zero", "random"] = Field(
         "auto",

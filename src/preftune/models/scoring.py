@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from itertools import pairwise
 from typing import TYPE_CHECKING, Any, Literal
 
 from preftune.errors import UserError
@@ -49,6 +50,10 @@ class Scoring:
     """What a step is: a `line`, `sentence` or `clause`."""
     spans: tuple[str, ...] = ()
     """The kinds of error spans that make a step wrong, if the model was trained on spans."""
+    length_knots: tuple[int, ...] = ()
+    """For a length-debiased model: increasing response lengths in characters (see `length_bias.py`)."""
+    length_bias: tuple[float, ...] = ()
+    """What judges subtract from the final score of a response of each of these lengths."""
 
     def __post_init__(self) -> None:
         count = len(self.attributes)
@@ -64,6 +69,10 @@ class Scoring:
             raise ValueError(
                 f"threshold {self.threshold}, mean {self.mean}, std {self.std}, weights {list(self.weights)}"
             )
+        increasing = all(0 <= shorter < longer for shorter, longer in pairwise(self.length_knots))
+        finite = all(map(math.isfinite, self.length_bias))
+        if not (increasing and finite and len(self.length_knots) == len(self.length_bias)):
+            raise ValueError(f"length_knots {list(self.length_knots)} with length_bias {list(self.length_bias)}")
 
     @property
     def heads(self) -> int:
@@ -99,7 +108,10 @@ class Scoring:
         """Return the value to store in config.json; empty if every field has its default."""
         if self == Scoring():
             return {}
-        return {name: list(value) if isinstance(value, tuple) else value for name, value in asdict(self).items()}
+        fields = asdict(self)
+        if not self.length_knots:  # earlier releases reject unknown keys, and fingerprints of judges include these
+            del fields["length_knots"], fields["length_bias"]
+        return {name: list(value) if isinstance(value, tuple) else value for name, value in fields.items()}
 
 
 def apply_safety_rule(safety: Tensor, other: Tensor, flagged: Tensor | None = None, threshold: float = 0.15) -> Tensor:
@@ -160,4 +172,8 @@ def set_score_label(config: Any, label: str, where: str) -> None:
         scoring = Scoring(tuple(names), tuple(float(name == chosen) for name in names))
     else:
         scoring = Scoring(tuple(names), label=chosen)
+    if getattr(config, SCORING_CONFIG_KEY, None):
+        saved = read_scoring(config, len(names), where)
+        if replace(saved, length_knots=(), length_bias=()) == scoring:
+            return  # keep the length correction that was fitted for this label
     setattr(config, SCORING_CONFIG_KEY, scoring.to_config())

@@ -34,6 +34,7 @@ from preftune.training.cached import cache_features, cache_reference_logprobs
 from preftune.training.check import CheckResult, render_record, require_metric, run_checks, run_quick_checks
 from preftune.training.fsdp import gather_full_model, is_sharded
 from preftune.training.learner import BaseLearner, StepResult
+from preftune.training.length_correction import add_length_correction, check_length_correction
 from preftune.training.loop import TrainingLoop
 from preftune.training.metrics import compute_second_half_gain, describe_second_half_with_advice
 from preftune.training.prepared import PreparedRun
@@ -53,6 +54,8 @@ class OfflineRun(PreparedRun):
 
     def __init__(self, method: Method, config: RunConfig, world: Processes, resume: ResumeState | None = None) -> None:
         self.setup = setup = set_up_run(method, config, world, resume)
+        if getattr(config.method, "debias_length", False):
+            check_length_correction(setup)
         self.notices = setup.notices
         self.model_hash = setup.model_hash
         self.example = render_record(setup.tokenizer, setup.train.tokenized[0])
@@ -220,7 +223,7 @@ class OfflineSteps:
 
 
 def save_final_model(setup: OfflineSetup, console: Console, output: Path) -> None:
-    """Write the final model. A reward model's scores are first normalized as `method.normalise` specifies."""
+    """Write the final model. A reward model's scores are first normalized and debiased, if the settings say so."""
     model = setup.learner.model
     config = setup.config
     scale = getattr(config.method, "normalise", "none")
@@ -231,6 +234,8 @@ def save_final_model(setup: OfflineSetup, console: Console, output: Path) -> Non
         scoring = model.scoring
         line = "Scores of {data} had mean {mean:.4f} and deviation {std:.4f}: they now have 0 and 1."
         console.print(t(line, scoring.fitted_on, scoring.mean, scoring.std), soft_wrap=True)
+    if isinstance(model, RewardModel) and getattr(config.method, "debias_length", False):
+        add_length_correction(setup, model, console)
     whole = gather_full_model(model)
     if whole is None:
         return

@@ -17,6 +17,7 @@ from preftune.evaluation.reports.charts import IntervalRow, render_interval_char
 from preftune.evaluation.reports.page import save_page, template_environment
 from preftune.evaluation.reports.side_by_side import highlight_differences
 from preftune.evaluation.verdict import HeadToHead, Standings, describe_best_model
+from preftune.evaluation.verdict.length_control import NO_OVERLAP
 from preftune.language import t, use_language
 from preftune.runs.manifest import package_versions
 from preftune.statistics import Estimate, replace_non_finite
@@ -156,6 +157,9 @@ def format_head_to_head_rows(duel: HeadToHead) -> list[tuple[str, str, str, str]
     chance = (
         "chance of such a difference between equal models, if the number of prompts was fixed before and you look once"
     )
+    about_length_control = t("the win rate if both answers had the same length")
+    if duel.equal_length.method == NO_OVERLAP:
+        about_length_control = t("unreliable: one model's answers are almost always longer")
     seen = t("{n} prompts show it in four of five comparisons", n=duel.win_rate.clusters)
     return [
         (
@@ -165,8 +169,8 @@ def format_head_to_head_rows(duel: HeadToHead) -> list[tuple[str, str, str, str]
             between(duel.win_rate),
         ),
         (
-            t("Win rate at equal length"),
-            t("without the judge's taste for long or short answers"),
+            t("Length-controlled win rate"),
+            about_length_control,
             share(duel.equal_length.value),
             between(duel.equal_length),
         ),
