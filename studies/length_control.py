@@ -38,7 +38,7 @@ JUDGES = {
 
 def simulate() -> None:
     """Print the mean raw and length-controlled win rates, and the coverage of the interval."""
-    print(f"judge | length ratio | prompts | raw | length-controlled (truth {TRUE_WIN_RATE:.0%}) | covers | no interval")
+    print(f"judge | length ratio | prompts | raw | controlled (truth {TRUE_WIN_RATE:.0%}) | covers | no interval")
     for (name, bias), ratio, prompts in product(JUDGES.items(), (1.0, 1.5, 2.0, 2.4, 3.0), (100, 400)):
         rng = np.random.default_rng(0)
         rows = []

@@ -87,8 +87,14 @@ def test_a_reward_model_s_figures_equal_plain_transformers(place, capsys):
     assert found["accuracy"] == pytest.approx((margins > 0).mean())
     assert found["margin_mean"] == pytest.approx(margins.mean(), rel=1e-4)
     assert found["nll"] == pytest.approx(np.logaddexp(0, -margins).mean(), rel=1e-4)
-    assert "Pair accuracy" in shown and "has the higher score" in " ".join(shown.split())
+    assert shown.splitlines()[0] == report["summary"] and f"Accuracy {found['accuracy']:.1%} " in report["summary"]
+    assert "Pair accuracy" in shown and "Brier" not in shown
     assert "12 records (" in shown and "12 used, with 6 different prompts" in shown
+
+
+def test_all_metrics_are_behind_a_flag_with_their_explanations(place, capsys):
+    _, _, shown, _ = evaluated(place, capsys, str(place / "reward"), "--all-metrics")
+    assert "Brier score" in shown and "has the higher score" in " ".join(shown.split())
 
 
 def test_a_policy_s_figures_equal_plain_transformers(place, capsys):

@@ -357,6 +357,21 @@ def test_length_control_is_the_logistic_regression_of_statsmodels():
     assert (ours.low, ours.high) == pytest.approx(tuple(expit(peer.conf_int()[0])), abs=2e-3)
 
 
+def test_a_verdict_states_the_length_controlled_win_rate():
+    outcomes, gaps = [1.0, 1.0, 1.0, 1.0, 1.0, 1.0, 0.0, 0.0] * 10, [30, -30] * 40  # 75% at either length
+    verdict = decide_verdict(outcomes, gaps, range(80))
+    assert verdict.equal_length.low < 0.75 < verdict.equal_length.high
+    assert "With answers of equal length, a would win about 75.0% (" in verdict.sentence("a", "b")
+    assert "equal length" not in decide_verdict(outcomes, None, range(80)).sentence("a", "b")
+
+
+def test_length_control_does_not_extrapolate_from_answers_that_are_almost_always_longer():
+    gaps = np.arange(-3, 197)
+    verdict = decide_verdict(np.arange(200) % 10 > 0, gaps, range(200))
+    assert np.isnan([verdict.equal_length.low, verdict.equal_length.high]).all()
+    assert verdict.state == "longer" and "the result at equal length is unknown" in verdict.sentence("a", "b")
+
+
 def test_standings_of_three_models():
     """a beats b and c, which are alike; the longer answer always loses; one prompt has no verdict."""
     rows = 60

@@ -8,6 +8,7 @@ from preftune.evaluation import held_out
 from preftune.evaluation.preferences import Figure
 from preftune.evaluation.public_benchmarks import BenchmarkReport
 from preftune.evaluation.reports import formatting
+from preftune.evaluation.summary import summarize_metrics
 from preftune.statistics import Estimate
 
 
@@ -15,6 +16,17 @@ class _MetricsDisplay:
     """Mixin for evaluation reports: look up metrics by key, and display them as text or HTML."""
 
     figures: list[Figure]
+
+    @property
+    def summary(self) -> str:
+        """One line with the accuracy, the best trivial baseline, and whether the model beats it."""
+        return summarize_metrics(self.figures)
+
+    def _list_notes(self) -> list[str]:
+        """Return the lines above the metrics: the summary if it compares with a baseline, then contamination."""
+        has_baseline = any(metric.key in ("baseline_accuracy", "majority_accuracy") for metric in self.figures)
+        notes = [self.summary] if has_baseline else []
+        return [*notes, *getattr(self, "about_training", ())]
 
     def __getitem__(self, key: str) -> Estimate:
         estimates = {figure.key: figure.estimate for figure in self.figures}
@@ -27,13 +39,13 @@ class _MetricsDisplay:
             f"{figure.name}: {formatting.format_quantity(figure.estimate.value, figure.unit)}"
             for figure in self.figures
         )
-        return "\n".join([*getattr(self, "about_training", ()), *metrics])
+        return "\n".join([*self._list_notes(), *metrics])
 
     def _repr_html_(self) -> str:
-        notes = "".join(f"<p>{html.escape(line)}</p>" for line in getattr(self, "about_training", ()))
+        notes = "".join(f"<p>{html.escape(line)}</p>" for line in self._list_notes())
         rows = "".join(map(_format_html_row, self.figures))
         percent = 100 * self.figures[0].estimate.level
-        return f"{notes}<table><tr><th>figure</th><th>value</th><th>{percent:g}% interval</th></tr>{rows}</table>"
+        return f"{notes}<table><tr><th>metric</th><th>value</th><th>{percent:g}% interval</th></tr>{rows}</table>"
 
 
 def _format_html_row(metric: Figure) -> str:

@@ -1,8 +1,9 @@
-"""The command `preftune evaluate`: print a model's metrics on held-out data as a table."""
+"""The command `preftune evaluate`: say whether a model beats the trivial baselines, and print its metrics."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,6 +16,7 @@ from preftune.evaluation.reports.formatting import format_interval, format_quant
 from preftune.language import t, use_language
 
 if TYPE_CHECKING:
+    from rich.console import Console
     from rich.table import Table
 
     from preftune.evaluation.held_out import EvaluationReport
@@ -40,6 +42,9 @@ def evaluate_command(
         typer.Argument(metavar="DATA...", help="Held-out data: files, a directory or a Hub id.", show_default=False),
     ],
     tools: options.Tools = None,
+    all_metrics: Annotated[
+        bool, typer.Option("--all-metrics", help="Print every metric, with what it means. --output always has all.")
+    ] = False,
     **given: Any,
 ) -> None:
     """Evaluate a model on held-out data."""
@@ -61,19 +66,35 @@ def evaluate_command(
         if isinstance(report, Evaluation):
             for notice in report.notices:
                 progress_console().print(notice, style="yellow", soft_wrap=True, markup=False)
-            for line in describe_evaluation(report):
-                console.print(line, soft_wrap=True, markup=False)
-            console.print(build_metrics_table(report.figures, given["level"]))
+            _print_evaluation(console, report, all_metrics=all_metrics)
         else:
-            console.print(
-                build_metrics_table(
-                    report.figures, given["level"], t("Measured by lm-evaluation-harness. n: questions.")
-                )
-            )
+            caption = t("Measured by lm-evaluation-harness. n: questions.")
+            console.print(build_metrics_table(report.figures, given["level"], caption))
     if given["output"]:
         console.print(t("Written to {output}", given["output"]), soft_wrap=True, markup=False)
     if more_than is not None:  # last, so that the metrics are printed even if this fails
         require_accuracy_above(report.figures, more_than, given["level"])
+
+
+def _print_evaluation(console: Console, report: EvaluationReport, *, all_metrics: bool) -> None:
+    """Print the answer in one line, any contamination warning, the table, and then what was evaluated."""
+    from preftune.evaluation.summary import describe_length_bias, select_key_metrics, summarize_metrics
+
+    print_line = partial(console.print, soft_wrap=True, markup=False)
+    print_line(summarize_metrics(report.figures), style="bold")
+    for warning in report.about_training:
+        print_line(warning, style="yellow")
+    key_metrics = select_key_metrics(report.figures)
+    if all_metrics:
+        console.print(build_metrics_table(report.figures, report.request.level))
+    else:
+        console.print(build_metrics_table(key_metrics, report.request.level, "", explain=False))
+    if report.kind == "reward" and (advice := describe_length_bias(report.figures)):
+        print_line(advice)
+    for line in describe_evaluation(report):
+        print_line(line)
+    if not all_metrics:
+        print_line(t("--all-metrics prints all {n} metrics, with what they mean.", len(report.figures)), style="dim")
 
 
 def describe_evaluation(report: EvaluationReport) -> list[str]:
@@ -86,14 +107,13 @@ def describe_evaluation(report: EvaluationReport) -> list[str]:
         "reward": t("reward model"),
         "policy": t("language model"),
         "judge": t("judge"),
-        "answers": t("its own answers"),
+        "answers": t("generated answers"),
     }[report.kind]
     reference = ""
     if report.request.reference:
         reference = t(", compared with {reference}", report.request.reference)
     prompts = len(set(map(prompt_key, data.examples)))
     lines = [
-        *report.about_training,
         t(
             "{model} ({kind}){reference}, on {data}",
             report.request.model,
@@ -127,19 +147,23 @@ _CAPTION = t(
 )
 
 
-def build_metrics_table(found: Sequence[Figure], level: float, caption: str = _CAPTION) -> Table:
-    """Return a table of all metrics, each with its confidence interval and a short explanation."""
+def build_metrics_table(
+    found: Sequence[Figure], level: float, caption: str = _CAPTION, *, explain: bool = True
+) -> Table:
+    """Return a table of metrics with their confidence intervals and, with `explain`, what each one means."""
     from rich import box
     from rich.table import Table
     from rich.text import Text
 
     rows = Table(box=box.SIMPLE, caption=caption, caption_justify="left")
-    rows.add_column(t("figure"))
+    rows.add_column(t("metric"), overflow="fold")
     for name in (t("value"), t("{level:g}% interval", 100 * level), "n"):
         rows.add_column(name, justify="right", no_wrap=True)
     for metric in found:
         estimate = metric.estimate
-        title = Text.assemble((t(metric.name), "bold"), "\n", (t(metric.about), "dim"))
+        title = Text(t(metric.name))
+        if explain:
+            title = Text.assemble((t(metric.name), "bold"), "\n", (t(metric.about), "dim"))
         bounds = format_interval(estimate.low, estimate.high, metric.unit)
         rows.add_row(title, format_quantity(estimate.value, metric.unit), bounds, f"{estimate.n:,}")
     return rows

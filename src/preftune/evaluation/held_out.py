@@ -31,6 +31,7 @@ from preftune.evaluation.preferences import (
 )
 from preftune.evaluation.slices import compute_slice_metrics, fill_in_sources, find_tied_pairs
 from preftune.evaluation.steps import compute_outcome_metrics, compute_step_metrics
+from preftune.evaluation.summary import summarize_metrics
 from preftune.home import cache_home
 from preftune.judges.judge import (
     LoadedJudge,
@@ -43,6 +44,7 @@ from preftune.language import t
 from preftune.methods.process import convert_spans_to_step_labels, mask_to_labelled_steps
 from preftune.models import load
 from preftune.models.encoder_io import load_scoring_tokenizer
+from preftune.models.length_bias import subtract_length_bias
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.scoring import Scoring
@@ -107,6 +109,7 @@ class EvaluationReport:
         return {
             "format": 1,
             "kind": self.kind,
+            "summary": summarize_metrics(self.figures),
             "request": asdict(self.request),
             "models": self.fingerprints,
             "data": {
@@ -183,6 +186,10 @@ def evaluate_model(request: EvaluationRequest, console: Console, read: formats.D
         values.append(_run_model(model, model_source.name, data.tokenized, request, console, by_step=by_step))
         if isinstance(model, RewardModel) and not by_step:
             order_metrics = [_measure_order_sensitivity(model, data.tokenized, values[0], request)]
+            values[0] = [
+                subtract_length_bias(model.scoring, example, scores)
+                for example, scores in zip(data.examples, values[0], strict=True)
+            ]
         fingerprints[model_source.name] = load.hash_model_files(model_source)
         del model  # free it before the next one is loaded
 

@@ -31,8 +31,8 @@ from preftune.evaluation.preferences import (
     MetricBuilder,
     PreferencePairs,
     accuracies,
+    compare_with_length_rules,
     compute_length_baseline,
-    count_response_tokens,
     find_preference_pairs,
 )
 from preftune.evaluation.slices import fill_in_sources
@@ -101,6 +101,7 @@ def _evaluate_scoring_judge(request: EvaluationRequest, console: Console, read: 
     if isinstance(opened.judge, CombinedJudge):
         parts.extend(opened.judge.judges)
     agreement = []
+    baselines = []
     for part in parts:
         margins = pairs.margins(collect_response_scores([select_part_scores(example, part) for example in scored]))
         known = ~np.isnan(margins)
@@ -108,7 +109,10 @@ def _evaluate_scoring_judge(request: EvaluationRequest, console: Console, read: 
             key, name = f"accuracy/part/{part}", t("Agreement, {part}", part)
         else:
             key, name = "accuracy", t("Agreement with people")
-        agreement.append(MetricBuilder(prompts[known], request.level).accuracy(key, name, margins[known], about))
+        builder = MetricBuilder(prompts[known], request.level)
+        agreement.append(builder.accuracy(key, name, margins[known], about))
+        if not part:
+            baselines = compare_with_length_rules(builder, pairs.select(known), data.tokenized, margins[known])
     longer = compute_length_baseline(MetricBuilder(prompts, request.level), pairs, data.tokenized)
     name = str(without_secrets(request.model))
     return EvaluationReport(
@@ -116,7 +120,7 @@ def _evaluate_scoring_judge(request: EvaluationRequest, console: Console, read: 
         replace(request, model=name),
         data,
         {name: hash_json(opened.facts)},
-        [agreement[0], longer, *agreement[1:]],
+        [agreement[0], longer, *baselines, *agreement[1:]],
         0,
     )
 
@@ -210,7 +214,9 @@ def compute_judge_metrics(
     sources = pairs.of([record.source for record in tokenized])
     builder = MetricBuilder(clusters[strict], level)
     right: Floats = (side * chosen)[strict]
-    longer = (side * pairs.margins(count_response_tokens(tokenized)))[strict]
+    preferred = np.where(side > 0, pairs.better, pairs.worse)
+    other = np.where(side > 0, pairs.worse, pairs.better)
+    human_pairs = PreferencePairs(pairs.record, preferred, other).select(strict)
     metrics = [
         builder.accuracy(
             "accuracy",
@@ -218,9 +224,8 @@ def compute_judge_metrics(
             right,
             "share of pairs where it chooses the response that people prefer",
         ),
-        builder.accuracy(
-            "length_accuracy", "Baseline: always the longer response", longer, "a judge should do better than this"
-        ),
+        compute_length_baseline(builder, human_pairs, tokenized),
+        *compare_with_length_rules(builder, human_pairs, tokenized, right),
         builder.accuracy(
             "first_accuracy",
             "Baseline: always the first response",

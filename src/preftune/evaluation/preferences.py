@@ -71,6 +71,10 @@ class PreferencePairs:
             [values[r][i] - values[r][j] for r, i, j in zip(self.record, self.better, self.worse)], dtype=np.float64
         )
 
+    def select(self, rows: NDArray[np.bool_]) -> PreferencePairs:
+        """Return the pairs where the [P] mask `rows` is set."""
+        return PreferencePairs(self.record[rows], self.better[rows], self.worse[rows])
+
     def of(self, names: Sequence[str]) -> NDArray[np.str_]:
         """Return [P] the entry of `names` that belongs to each pair's record."""
         return np.asarray(names)[self.record]
@@ -147,7 +151,7 @@ def compute_reward_metrics(
             "accuracy", "Pair accuracy", margins, "share of pairs where the preferred response has the higher score"
         ),
         compute_length_baseline(builder, pairs, tokenized),
-        _gain_over_length_metric(builder, pairs, tokenized, margins),
+        *compare_with_length_rules(builder, pairs, tokenized, margins),
         *_margin_metrics(builder, margins),
         *_calibration_metrics(rewards, tokenized, prompts, level),
         *_length_correlations(rewards, tokenized, prompts, level, t("score")),
@@ -158,11 +162,11 @@ def compute_reward_metrics(
 
 
 def compute_length_baseline(
-    figures: MetricBuilder, pairs: PreferencePairs, tokenized: Sequence[TokenizedRecord]
+    builder: MetricBuilder, pairs: PreferencePairs, tokenized: Sequence[TokenizedRecord]
 ) -> Figure:
     """Compute the accuracy of always choosing the longer response."""
-    about = "a model should do better than this"
-    return figures.accuracy(
+    about = "below 50%, always choosing the shorter response does better"
+    return builder.accuracy(
         "length_accuracy",
         "Baseline: always the longer response",
         pairs.margins(count_response_tokens(tokenized)),
@@ -170,18 +174,28 @@ def compute_length_baseline(
     )
 
 
-def _gain_over_length_metric(
+def compare_with_length_rules(
     builder: MetricBuilder, pairs: PreferencePairs, tokenized: Sequence[TokenizedRecord], margins: Floats
-) -> Figure:
-    about = "accuracy minus that of the best rule about length; above 0: it learned more than length"
+) -> list[Figure]:
+    """Compute the accuracy of the best length-only rule, and the paired gain of the [P] `margins` over it."""
     lengths = count_response_tokens(tokenized)
     chosen = np.array([lengths[record][index] for record, index in zip(pairs.record, pairs.better)])
     rejected = np.array([lengths[record][index] for record, index in zip(pairs.record, pairs.worse)])
-    length_margins = predict_margins_from_length(margins, chosen, rejected, builder.clusters)
-    correct = [pair_correctness(margins), pair_correctness(chosen - rejected), pair_correctness(length_margins)]
-    return builder.statistic(
-        "more_than_length", "More than length explains", accuracy_gain_over_length, correct, about, "proportion"
-    )
+    rules = {
+        t("always longer"): chosen - rejected,
+        t("always shorter"): rejected - chosen,
+        t("length alone"): predict_margins_from_length(margins, chosen, rejected, builder.clusters),
+    }
+    longer, _, by_length = rules.values()
+    best = max(rules, key=lambda rule: pair_correctness(rules[rule]).sum())
+    correct = [pair_correctness(margins), pair_correctness(longer), pair_correctness(by_length)]
+    about = "accuracy minus that of the best length-only rule; above 0: it learned more than length"
+    return [
+        builder.accuracy("baseline_accuracy", "Best trivial baseline", rules[best], best),
+        builder.statistic(
+            "more_than_length", "Gain over the baseline", accuracy_gain_over_length, correct, about, "proportion"
+        ),
+    ]
 
 
 def accuracy_gain_over_length(right: Floats, longer: Floats, by_length: Floats) -> float:
@@ -514,6 +528,7 @@ def compute_policy_metrics(
             compute_length_baseline(builder, pairs, tokenized),
         ]
         if reference is None:
+            metrics += compare_with_length_rules(builder, pairs, tokenized, pairs.margins(logps))
             metrics += _accuracy_by_source(pairs.margins(logps), pairs, tokenized, prompts, level)
     if pairs.record.size and reference is not None:
         ratios = [logp_policy - logp_reference for logp_policy, logp_reference in zip(logps, reference)]
@@ -521,8 +536,8 @@ def compute_policy_metrics(
         about = "compared with the reference model, the preferred response gained more than the other"
         metrics = [
             builder.accuracy("accuracy", "Implicit-reward accuracy", margins, about),
+            *compare_with_length_rules(builder, pairs, tokenized, margins),
             *metrics,
-            _gain_over_length_metric(builder, pairs, tokenized, margins),
             *_margin_metrics(builder, margins, "nats"),
             *_length_correlations(ratios, tokenized, prompts, level, t("log-ratio")),
             *_accuracy_by_source(margins, pairs, tokenized, prompts, level),

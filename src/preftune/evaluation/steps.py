@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
 from scipy.stats import rankdata
@@ -27,6 +28,7 @@ def compute_step_metrics(
         builder.mean(
             "step_accuracy", "Step accuracy", agree, "share of steps that are judged as people did", "proportion"
         ),
+        *_compare_with_majority_class(builder, agree, labels),
         builder.statistic(
             "step_auc",
             "AUC of step scores",
@@ -75,7 +77,21 @@ def compute_outcome_metrics(
             "share of solutions that are judged as in the data",
             "proportion",
         ),
+        *_compare_with_majority_class(builder, agree, labels[known] > 0.5),
         builder.statistic("outcome_auc", "AUC of solutions", roc_auc, [flat_scores[known], labels[known]], about),
+    ]
+
+
+def _compare_with_majority_class(builder: MetricBuilder, agree: Floats, labels: np.ndarray) -> list[Figure]:
+    """Compute the accuracy of always predicting the more frequent label, and the model's paired gain over it."""
+    majority_label = 2 * labels.sum() >= labels.size
+    baseline = (labels == majority_label).astype(float)
+    gain = builder.mean(
+        "more_than_majority", "Gain over the baseline", agree - baseline, "accuracy minus that of the majority class"
+    )
+    return [
+        builder.mean("majority_accuracy", "Best trivial baseline", baseline, "majority class", "proportion"),
+        replace(gain, unit="proportion"),
     ]
 
 

@@ -22,8 +22,9 @@ from preftune.losses.process import over_steps
 from preftune.models import load
 from preftune.models.encoder import count_positions, ignores_padding, keep_head_in_fp32
 from preftune.models.encoder_io import load_encoder_classifier
+from preftune.models.length_bias import subtract_length_bias
 from preftune.models.open import open_reward_model
-from preftune.models.scoring import read_scoring
+from preftune.models.scoring import Scoring, read_scoring
 from preftune.models.values import compute_response_values, compute_token_values
 
 
@@ -44,6 +45,7 @@ class DecoderRewardJudge:
         """`any_length` allows records longer than `max_length`. `label` selects the class of a classifier."""
         source = load.locate_model(word)
         self.model = open_reward_model(source, compute=compute, device=device, label=label, frozen=True)
+        self.scoring = self.model.scoring
         self.tokenizer = load.load_tokenizer(source, system="join")
         self.fingerprint = load.hash_model_files(source)
         self.max_length = None if any_length else max_length
@@ -69,7 +71,7 @@ class DecoderRewardJudge:
                 scores[i] = values
             else:
                 scores[i][readable] = values
-        return scores
+        return _debias(self.scoring, examples, scores)
 
     @property
     def sees_images(self) -> bool:
@@ -78,6 +80,11 @@ class DecoderRewardJudge:
 
     def score_texts(self, texts: Sequence[str]) -> list[np.ndarray]:
         """Score whole conversations that a chat template has already rendered."""
+        if self.scoring.length_knots:
+            what = (
+                "a length-debiased reward model must know where the response starts, which rendered text does not say"
+            )
+            raise UserError(what, where="query", fix="Send `records`, or serve the model without the correction.")
         end = np.array([self.tokenizer.turn_end])
         records = []
         for text in texts:
@@ -135,6 +142,11 @@ class DecoderRewardJudge:
                 record = mask_segment_ends(record, example, self.tokenizer.decode, self.per)
             tokenized.append(record)
         return tokenized
+
+
+def _debias(scoring: Scoring, examples: Sequence[Example], scores: Sequence[np.ndarray]) -> list[np.ndarray]:
+    """Subtract the model's length bias from all scores, if it has a length correction."""
+    return [subtract_length_bias(scoring, example, values) for example, values in zip(examples, scores, strict=True)]
 
 
 def _finish_empty_responses(example: Example) -> Example:
@@ -206,7 +218,7 @@ class EncoderRewardJudge:
             del texts[-len(part) :]
             for (_, i, n, _), score in zip(part, self._score([ids for *_, ids in part]), strict=True):
                 scores[i][n] = score
-        return scores
+        return _debias(self.scoring, examples, scores)
 
     def _encode(self, example: Example, response: Response) -> dict[str, list[int]]:
         """Tokenize the conversation with the chat template, or else question and answer as a pair, as in training.
