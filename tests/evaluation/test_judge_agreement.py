@@ -171,7 +171,7 @@ def test_a_model_s_own_answers(tmp_path: Path, capsys: pytest.CaptureFixture[str
     prompts.write_text("".join(json.dumps({"question": f"{n}+1?", "answer": f"#### {n + 1}"}) + "\n" for n in range(4)))
     model = tiny.save(tmp_path / "model")
     assert run(["evaluate", str(model), str(prompts), "--suite", "answers", "-n", "2", "--max-new-tokens", "4"]) == 0
-    assert "pass@2" in (shown := capsys.readouterr().out) and "Repetition" in shown and "its own answers" in shown
+    assert "pass@2" in (shown := capsys.readouterr().out) and "Repetition" in shown and "generated answers" in shown
 
 
 def test_conversations_with_an_environment_are_measured_by_prompt(tmp_path: Path) -> None:
@@ -291,6 +291,8 @@ def test_any_judge_is_compared_with_people_and_so_is_each_of_its_parts(tmp_path:
     assert run(["evaluate", str(judge), str(pairs), "--output", str(out)]) == 0
     found = {one["key"]: (one["value"], one["n"]) for one in json.loads(out.read_text())["figures"]}
     assert found == {
+        "baseline_accuracy": (pytest.approx(2 / 3), 3),
+        "more_than_length": (pytest.approx(1 / 3), 3),
         "accuracy": (1, 3), "length_accuracy": (pytest.approx(2 / 3), 3), "accuracy/part/words": (pytest.approx(2 / 3), 3),
         "accuracy/part/greets": (1, 3), "accuracy/part/short": (0.5, 2),
     }  # fmt: skip
