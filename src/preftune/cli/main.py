@@ -39,6 +39,7 @@ _COMMAND_LOCATIONS = {
     "questions": "preftune.abstention.questions:questions_command",
     "know": "preftune.abstention.command:know_command",
     "score": "preftune.cli.score:score_command",
+    "debias": "preftune.cli.debias:debias_command",
     "revise": "preftune.cli.principles:revise",
     "label": "preftune.cli.principles:label",
     "select": "preftune.cli.select:app",
