@@ -304,7 +304,7 @@ def test_evaluate_measures_the_model_s_own_answers_and_refuses_a_weak_one_as_its
         output=here / "figures.json",
     )
     assert "answers" in json.loads((here / "figures.json").read_text())["kind"] and figures.figures
-    with pytest.raises(preftune.UserError, match="not surely above 99%"):
+    with pytest.raises(preftune.UserError, match="not significantly above 99%"):
         preftune.evaluate(model, "sample:hh_pairs", reference=model, limit=8, max_length=160, more_than=0.99)
     with pytest.raises(preftune.UserError, match="only --suite answers lets the model answer"):
         preftune.evaluate(model, "sample:hh_pairs", tools=["calculator"])

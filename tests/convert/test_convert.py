@@ -691,3 +691,16 @@ def test_a_value_that_the_source_states_is_written_even_if_it_is_our_default(tmp
     source = tmp_path / "old.yaml"
     source.write_text(LLAMAFACTORY.replace("lora_rank: 4", "lora_rank: 16"))
     assert "  rank: 16" in convert_config(str(source)).yaml
+
+
+@pytest.mark.parametrize(
+    ("command", "named"),
+    [
+        ("python -m openrlhf.cli.train_ppo_ray --eps_clip_low_high 0.2", "eps_clip_low_high=0.2"),
+        ("python -m openrlhf.cli.train_ppo_ray --init_kl_coef small", "init_kl_coef=small"),
+        ("trl grpo --num_generations 0", "num_generations must be at least 1"),
+    ],
+)
+def test_a_value_of_the_wrong_kind_is_a_user_error_that_names_it(command, named):
+    with pytest.raises(UserError, match=named):
+        convert_config(command)

@@ -101,7 +101,7 @@ def test_few_facts_become_a_part_of_the_model(tmp_path: Path) -> None:
     assert told in asked() and told not in asked({"role": "system", "content": "Be brief."})
     assert told.replace("{{", '{{ "{{" }}') in (tmp_path / "ollama" / "Modelfile").read_text()
     (tmp_path / "prices.md").write_text(price * 200)
-    for form, why in (("gguf", "can stand before each conversation"), ("adapter", "an adapter alone holds no facts")):
+    for form, why in (("gguf", "fit before each conversation"), ("adapter", "an adapter cannot include documents")):
         with pytest.raises(UserError, match=why):
             preftune.export(tmp_path / "m", tmp_path / "no", to=form, facts=tmp_path / "prices.md")  # type: ignore[arg-type]
 

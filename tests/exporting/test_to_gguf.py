@@ -166,7 +166,7 @@ def test_a_model_that_would_answer_otherwise_is_refused_with_the_name_of_another
 
 def test_a_tokenizer_that_llama_cpp_does_not_know_is_refused(tmp_path: Path) -> None:
     tiny.save(tmp_path / "m")  # it does not cut texts at all
-    with pytest.raises(UserError, match=r"cuts texts.*convert_hf_to_gguf\.py"):
+    with pytest.raises(UserError, match=r"pre-tokenizer.*convert_hf_to_gguf\.py"):
         write(tmp_path / "m")
 
 

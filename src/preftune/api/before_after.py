@@ -115,7 +115,7 @@ def _compute_preference_accuracy(split: UnseenRecords) -> PreferenceAccuracy | N
             with_preference.append(example)
     if not with_preference:
         return None
-    request = EvaluationRequest(model=split.after, data=("held-out judgements",), reference=split.before)
+    request = EvaluationRequest(model=split.after, data=("held-out preferences",), reference=split.before)
     report = evaluate_model(request, progress_console(), formats.Dataset(tuple(with_preference), "preftune"))
     metrics = {figure.key: figure.estimate for figure in report.figures}
     if "accuracy" not in metrics:

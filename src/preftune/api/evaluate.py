@@ -157,7 +157,7 @@ def require_accuracy_above(figures: Sequence[Figure], least: float, level: float
     if not accuracy.low > least:
         value = format_quantity(accuracy.value, "accuracy")
         bounds = format_interval(accuracy.low, accuracy.high, "accuracy")
-        problem = t("the accuracy is {value} ({ends}), not surely above {least:.0%}", value, bounds, least)
+        problem = t("the accuracy is {value} ({ends}), not significantly above {least:.0%}", value, bounds, least)
         raise UserError(problem, where="--more-than", fix="Train the model longer or on more pairs, or hold out more.")
 
 
@@ -174,7 +174,7 @@ def require_model_with_accuracy(model: str) -> None:
 def _write_metrics(output: Path, report: dict[str, Any]) -> None:
     from preftune.utils.durable import explain_io_errors, write_atomically
 
-    with explain_io_errors("writing the figures", output):
+    with explain_io_errors("writing the metrics", output):
         write_atomically(output, json.dumps(report, indent=1, ensure_ascii=False).encode())
 
 

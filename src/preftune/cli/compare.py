@@ -167,8 +167,8 @@ def describe_run_comparison(result: RunComparison) -> str:
         else:
             conclusion = "it may have learned only length"
         template = (
-            "On {n} comparisons by people that it was not trained on, the new model leans to the preferred response "
-            "in {share} ({interval}). Guessing gives 50%, always the longer response {longer}: {learned}."
+            "On {n} held-out human preferences, the implicit reward's accuracy is {share} ({interval}). "
+            "Guessing gives 50%, always the longer response {longer}: {learned}."
         )
         bounds = format_interval(rate.low, rate.high, "accuracy")
         lines.append(
@@ -181,7 +181,7 @@ def describe_run_comparison(result: RunComparison) -> str:
                 t(conclusion),
             )
         )
-    return listed(lines or [t("No judgement of people was held out of the training.")], "\n")
+    return listed(lines or [t("No human preferences were held out from training.")], "\n")
 
 
 def build_win_rate_table(result: Comparison) -> Table:

@@ -63,7 +63,7 @@ def models(
     console.print(table)
     about = "Time and memory are for {n} comparisons of about {words} words, by DPO with LoRA."
     console.print(t(about, model_suggestions.COMPARISONS, model_suggestions.WORDS), soft_wrap=True, highlight=False)
-    console.print(t("Go on with:"), highlight=False)
+    console.print(t("Next:"), highlight=False)
     line = [
         "preftune train dpo",
         f"model={rows[0][0].name}",

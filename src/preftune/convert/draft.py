@@ -11,6 +11,7 @@ from preftune.config.foreign import FOREIGN_SETTING_NAMES, ForeignSetting, trans
 from preftune.config.schema import find_equivalent_setting, format_yaml_value, iter_settings
 from preftune.convert.old import CUSTOM_CODE_FILE, DISABLED_VALUES, RuntimeValue, SourceConfig, load_tools
 from preftune.data.formats.files import is_data_name
+from preftune.errors import UserError
 from preftune.language import t
 from preftune.methods import find_method
 
@@ -56,6 +57,8 @@ class ConfigDraft:
             self._given.setdefault(name, {})[setting] = old.settings[setting]
         self._defaults = dict(tool.defaults)
         self._pending_sources: list[str] = []
+        self._read_settings: list[str] = []
+        """The source settings that the current rule has looked at, for its error message."""
         self._skipped_keys: set[str] = set()
         swift_default = old.tool == "ms-swift" and not self.peek("use_hf")
         self.hub = "modelscope:" if self.peek("use_modelscope") or swift_default else ""
@@ -124,6 +127,7 @@ class ConfigDraft:
                 if isinstance(value, RuntimeValue):
                     return [], None
                 if value not in (None, "") and setting not in self.left:
+                    self._read_settings.append(setting)
                     return [setting], value
         return [], next((self._defaults[name] for name in names if name in self._defaults), None)
 
@@ -166,13 +170,25 @@ class ConfigDraft:
             if any(_is_within(key, done) for done in self.values):
                 continue
             self._pending_sources = []
-            result = rules[key](self) if key in rules else self.convert_by_name(key)
+            result = self._apply_rule(key, rules[key]) if key in rules else self.convert_by_name(key)
             if isinstance(result, tuple):
                 self.set(key, *result)
             else:
                 self.set(key, result)
         for setting in self._names.keys() - self.carried.keys() - self.same - self.left.keys():
             self._classify_unused(setting, self.old.settings[setting])
+
+    def _apply_rule(self, key: str, rule: ConversionRule) -> Any:
+        """Run a rule. Rules compute with whatever the source gave, so a value of the wrong kind is a UserError."""
+        self._read_settings = []
+        try:
+            return rule(self)
+        except (TypeError, ValueError, ArithmeticError, IndexError) as error:
+            if not self._read_settings:
+                raise
+            given = ", ".join(f"{name}={self.old.settings[name]}" for name in dict.fromkeys(self._read_settings))
+            what = t("`{key}` cannot be computed from {given}", key, given)
+            raise UserError(what, where=self.old.name, fix="Correct the value, or leave it out.") from error
 
     def convert_by_name(self, key: str) -> Any:
         """Return the value and comment for our key from the name table alone, or None if the key is a section."""

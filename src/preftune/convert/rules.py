@@ -12,6 +12,7 @@ from typing import Any
 
 from preftune.convert.draft import ConfigDraft, ConversionRule, add_hub_prefix
 from preftune.convert.old import CUSTOM_CODE_FILE, RuntimeValue
+from preftune.errors import UserError
 from preftune.language import t
 
 SFT_LOSS = "sft"
@@ -79,7 +80,11 @@ def _leave_unneeded_options(draft: ConfigDraft) -> None:
 def _convert_group_size(draft: ConfigDraft) -> Any:
     if "method.critic" in draft.rows and not draft.has("rollout.n"):
         return None
-    return draft.number("rollout.n")
+    group_size = draft.number("rollout.n")
+    if group_size is not None and group_size < 1:  # later rules divide by it
+        what = t("{name} must be at least 1, not {value}", draft.source_names("rollout.n")[0], group_size)
+        raise UserError(what, where=draft.old.name, fix="Correct the value, or leave it out.")
+    return group_size
 
 
 def _convert_engine(draft: ConfigDraft) -> Any:

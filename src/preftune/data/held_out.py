@@ -184,7 +184,7 @@ def read_splits(
     manifest = resume.manifest
     if config.facts and config.data.template == "none":
         raise UserError(
-            "facts stand in a system turn, and data.template=none makes no turns",
+            "retrieved passages go into a system turn, but data.template=none has no turns",
             where="facts",
             fix="Leave one of them out.",
         )
@@ -577,7 +577,7 @@ def describe_contamination(examples: Sequence[Example], model: str) -> list[str]
     prompts = {prompt_key(example): example for example in examples}.values()
     lines = []
     if exact := sum(example in trained for example in prompts):
-        text = "The model was trained on {n:,} of these {all:,} prompts, so the figures say less about new ones."
+        text = "The model was trained on {n:,} of these {all:,} prompts, so the metrics may be too optimistic."
         lines.append(t(text, exact, len(prompts)))
     if variants := sum(map(trained.has_variant_of, prompts)):
         text = "{n:,} of these {all:,} prompts start with the same question as a prompt that the model was trained on."

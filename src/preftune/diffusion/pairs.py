@@ -29,6 +29,7 @@ from preftune.diffusion.methods import ImageConfig, ImageData
 from preftune.errors import UserError
 from preftune.home import cache_home
 from preftune.language import t
+from preftune.runs.resume import ResumeState
 
 
 @dataclass(frozen=True)
@@ -59,7 +60,7 @@ class ImageTable:
 
 
 def read_image_splits(
-    config: ImageConfig, columns: Sequence[str], resolution: int
+    config: ImageConfig, columns: Sequence[str], resolution: int, resume: ResumeState | None = None
 ) -> tuple[ImageTable, ImageTable | None]:
     """Read the training rows and, if configured, held-out rows: from `eval_data`, or split from `data` by prompt.
 
@@ -70,7 +71,7 @@ def read_image_splits(
     if config.eval_data is not None:
         held_out = read_image_table(config.eval_data, columns, resolution)
     elif config.eval_fraction:
-        eval_prompts = _select_eval_prompts({pair.prompt for pair in train.pairs}, config)
+        eval_prompts = _select_eval_prompts({pair.prompt for pair in train.pairs}, config, resume)
         held_out = ImageTable([pair for pair in train.pairs if pair.prompt in eval_prompts], {})
         train = replace(train, pairs=[pair for pair in train.pairs if pair.prompt not in eval_prompts])
         if not train.pairs:
@@ -84,9 +85,9 @@ def read_image_splits(
     return train, held_out
 
 
-def _select_eval_prompts(prompts: Set[str], config: ImageConfig) -> set[str]:
+def _select_eval_prompts(prompts: Set[str], config: ImageConfig, resume: ResumeState | None) -> set[str]:
     """Return the prompts that the run holds out for evaluation."""
-    rule = choose_split_rule(config)
+    rule = choose_split_rule(config, resume)
     if not isinstance(rule, int):
         _, held_out = split_examples([Example(prompt, ()) for prompt in prompts], config.eval_fraction, rule)
         return {str(example.prompt) for example in held_out}

@@ -17,6 +17,7 @@ from preftune.language import t
 from preftune.methods import Method
 from preftune.runs.directory import FINAL
 from preftune.runs.job import Job
+from preftune.runs.resume import ResumeState
 from preftune.training.check import CheckResult
 from preftune.training.loop import TrainingLoop
 from preftune.training.offline import OfflineSteps
@@ -29,7 +30,9 @@ from preftune.utils.progress import meter
 class ImageRun(PreparedRun):
     """A diffusion training run whose model and images have been loaded and validated."""
 
-    def __init__(self, method: Method, config: ImageConfig, world: Processes) -> None:
+    def __init__(
+        self, method: Method, config: ImageConfig, world: Processes, resume: ResumeState | None = None
+    ) -> None:
         self.config = config
         self.scorer = samples.load_image_scorer(config.samples.scorer)
         self.compares = method.reference(config.method)
@@ -43,7 +46,7 @@ class ImageRun(PreparedRun):
         )
         self.images = images
         images.check()
-        self.records, self.held_out = read_image_splits(config, config.method.images, images.resolution)
+        self.records, self.held_out = read_image_splits(config, config.method.images, images.resolution, resume)
         self.judgements = self.records.judgements
         self.hashes = dict(self.records.hashes)
         if self.held_out:

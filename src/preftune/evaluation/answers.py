@@ -28,14 +28,14 @@ _PER_RESPONSE_METRICS: tuple[tuple[str, str, Callable[[Response], float], str, s
         "cut",
         t("Cut answers"),
         lambda response: not response.finished,
-        t("they reached the longest length"),
+        t("they reached the length limit"),
         "proportion",
     ),
     (
         "empty",
         t("Empty answers"),
         lambda response: not response.text,
-        t("the model ended its turn at once, or after its thoughts"),
+        t("the model ended its turn at once, or right after its reasoning"),
         "proportion",
     ),
     (
@@ -49,7 +49,7 @@ _PER_RESPONSE_METRICS: tuple[tuple[str, str, Callable[[Response], float], str, s
         "repetition",
         t("Repetition"),
         lambda response: repetition_rate(response.text),
-        t("share of four-word sequences that came before"),
+        t("share of 4-grams that occur earlier in the same answer"),
         "proportion",
     ),
 )
@@ -74,7 +74,7 @@ def compute_response_metrics(examples: Sequence[Example], prompts: Sequence[str]
     )
     defined = ~np.isnan(distinct)
     if defined.any():
-        about = "share of different two-word sequences among the answers to one prompt; low: they are all similar"
+        about = "share of distinct bigrams among the answers to one prompt; low: they are all similar"
         builder = MetricBuilder(np.asarray([prompts[index] for index in with_several])[defined], level)
         metrics.append(builder.mean("diversity", "Diversity", distinct[defined], about, "proportion"))
     return metrics

@@ -55,13 +55,13 @@ def compute_overlap_metrics(
             ).score
         )
 
-    about = "words and sequences of up to four that stand in the right text too; 100: the same text"
+    about = "n-grams of up to four words shared with the reference; 100: the same text"
     metrics = [builder.statistic("bleu", "BLEU", corpus, [counts], about)]
     scores = [scorer.score(reference, answer) for answer, reference, _ in pairs]
     for key, name, about in (
-        ("rouge1", "ROUGE-1", "words shared with the right text (F1)"),
-        ("rouge2", "ROUGE-2", "sequences of two words shared with the right text (F1)"),
-        ("rougeL", "ROUGE-L", "the longest sequence of words that both have in this order (F1)"),
+        ("rouge1", "ROUGE-1", "words shared with the reference (F1)"),
+        ("rouge2", "ROUGE-2", "bigrams shared with the reference (F1)"),
+        ("rougeL", "ROUGE-L", "longest common subsequence with the reference (F1)"),
     ):
         metrics.append(
             builder.mean(key, name, np.array([score[key].fmeasure for score in scores]), about, "proportion")

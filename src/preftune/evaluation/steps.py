@@ -26,7 +26,11 @@ def compute_step_metrics(
     agree = ((step_scores > 0) == labels).astype(float)
     metrics = [
         builder.mean(
-            "step_accuracy", "Step accuracy", agree, "share of steps that are judged as people did", "proportion"
+            "step_accuracy",
+            "Step accuracy",
+            agree,
+            "share of steps where the model agrees with the label",
+            "proportion",
         ),
         *_compare_with_majority_class(builder, agree, labels),
         builder.statistic(
@@ -74,7 +78,7 @@ def compute_outcome_metrics(
             "outcome_accuracy",
             "Outcome accuracy",
             agree,
-            "share of solutions that are judged as in the data",
+            "share of solutions where the model agrees with the label",
             "proportion",
         ),
         *_compare_with_majority_class(builder, agree, labels[known] > 0.5),

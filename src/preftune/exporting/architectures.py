@@ -66,7 +66,7 @@ def get_gguf_architecture(config: Any, model: str) -> GgufArchitecture:
         )
     changed = [name for name, default in _YARN_DEFAULTS.items() if rope.get(name) not in (None, default)]
     if rope["rope_type"] == "yarn" and changed:
-        raise refusal(t("the positions of this {kind} have their own {changed}", kind, changed[0]), model)
+        raise refusal(t("the position embeddings of this {kind} have a non-default {changed}", kind, changed[0]), model)
     if scale is not None and scale != config.head_dim:
         raise refusal(t("the attention of this {kind} is scaled by {scale}", kind, scale), model)
     if kind == "gemma2" and not (config.attn_logit_softcapping and config.final_logit_softcapping):

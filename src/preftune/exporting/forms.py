@@ -73,7 +73,7 @@ def export_model(
     path = Path(model).expanduser()
     location = str(resolve_final_model(path)) if path.is_dir() else str(model)
     if to == "adapter" and facts:
-        raise UserError("an adapter alone holds no facts", where="facts", fix="Export the model as gguf or merged.")
+        raise UserError("an adapter cannot include documents", where="facts", fix="Export the model as gguf or merged.")
     if to == "adapter":
         exported = _export_adapter(Path(location), folder)
     elif to == "merged":
@@ -113,7 +113,7 @@ def _export_gguf(
             "`llama-server --jinja -m FILE`."
         )
     if config.get_text_config() is not config:
-        notes.append("The file has the model's part for text. It reads no images.")
+        notes.append("The file contains only the language model, so it cannot read images.")
     requested_file = folder / f"{name}-{kind}.gguf"
     if requested_file != file:
         command = f"llama-quantize {shlex.quote(str(file))} {shlex.quote(str(requested_file))} {kind.upper()}"
@@ -129,11 +129,15 @@ def _load_tokenizer_with_documents(source: load.ModelSource, documents: str | Pa
         count = len(tokenizer.encode_text(text))
         if count > MAX_DOCUMENT_TOKENS:
             what = t(
-                "these facts have {n:,} tokens, and {most:,} can stand before each conversation",
+                "these documents have {n:,} tokens, but only {most:,} fit before each conversation",
                 count,
                 MAX_DOCUMENT_TOKENS,
             )
-            raise UserError(what, where=str(documents), fix="`preftune serve --facts` finds what fits a question.")
+            raise UserError(
+                what,
+                where=str(documents),
+                fix="`preftune serve --facts` retrieves only the passages that a question needs.",
+            )
         tokenizer.template.set_default_system_prompt(text)
     return tokenizer
 

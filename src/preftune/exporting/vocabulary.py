@@ -110,7 +110,7 @@ def choose_model_name(chat: ChatTokenizer, model: str) -> str:
     if not any(strips and re.search(re.escape(token) + r"\s", prompt) for token, strips in rstrip_by_token.items()):
         return name
     if not rstrip_by_token.keys() >= {"<unk>", "<s>", "</s>", "<|endoftext|>"}:  # llama.cpp requires these for Phi-3
-        raise refusal("this tokenizer leaves out white space behind control tokens", model)
+        raise refusal("this tokenizer strips whitespace after special tokens", model)
     return f"{name} (phi-3 tokenizer)"
 
 
@@ -122,7 +122,7 @@ def _identify_pre_tokenizer(pre_tokenizer: PreTokenizer, ignore_merges: bool, mo
         candidate = Sequence([*steps, ByteLevel(add_prefix_space=False, use_regex=False)])
         if ignores_merges == ignore_merges and candidate.pre_tokenize_str(PROBE_TEXT) == expected:
             return name
-    raise refusal("this tokenizer cuts texts in a way for which Preftune has no name of llama.cpp", model)
+    raise refusal("this tokenizer's pre-tokenizer matches none that Preftune knows in llama.cpp", model)
 
 
 def _compute_merge_scores(tokens: list[str], merges: list[list[str]]) -> list[float]:

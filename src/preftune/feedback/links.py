@@ -283,7 +283,7 @@ def _choose_free_name(connection: Connection, name: str, outside_id: str) -> str
         raise UserError(
             "somebody else has this name",
             where="name",
-            fix="Choose another. To go on with your own work, use the same browser.",
+            fix="Choose another. To continue your earlier work, use the same browser.",
         )
     candidate = wanted
     suffix = 1
@@ -345,7 +345,7 @@ def verify_page_token(engine: Engine, token: str) -> tuple[dict[str, Any], float
     """Return a page token's subject and expiry. Raises UserError if it has expired or this project did not sign it."""
     text, _, signature = token.partition(".")
     if not hmac.compare_digest(signature.encode(), _sign(engine, text).encode()):
-        raise UserError("this link does not open any more", fix="Ask whoever sent it to you for a new one.")
+        raise UserError("this link no longer works", fix="Ask whoever sent it to you for a new one.")
     about, until = json.loads(urlsafe_b64decode(text + "=" * (-len(text) % 4)))
     if until < time.time():
         raise UserError("this link has expired", fix="Ask whoever sent it to you for a new one.")

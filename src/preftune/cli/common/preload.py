@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 
 ALLOCATOR_VARIABLE = "PREFTUNE_ALLOCATOR"
-HEAVY_COMMANDS = frozenset({"train", "quickstart", "check", "plan", "chat", "evaluate", "sample", "score"})
+HEAVY_COMMANDS = frozenset({"train", "quickstart", "check", "plan", "chat", "evaluate", "sample", "score", "debias"})
 """Commands that get the allocator. `plan` is light, but it predicts the memory of `train`, which depends on it."""
 
 

@@ -154,13 +154,11 @@ def format_head_to_head_rows(duel: HeadToHead) -> list[tuple[str, str, str, str]
         return formatting.format_interval(estimate.low, estimate.high, "accuracy")
 
     share = formatting.format_percent
-    chance = (
-        "chance of such a difference between equal models, if the number of prompts was fixed before and you look once"
-    )
+    chance = "probability of such a difference between equal models; valid for one look at a fixed number of prompts"
     about_length_control = t("the win rate if both answers had the same length")
     if duel.equal_length.method == NO_OVERLAP:
         about_length_control = t("unreliable: one model's answers are almost always longer")
-    seen = t("{n} prompts show it in four of five comparisons", n=duel.win_rate.clusters)
+    seen = t("with {n} prompts and 80% power", n=duel.win_rate.clusters)
     return [
         (
             t("Win rate of {name}", name=duel.first),
@@ -181,7 +179,7 @@ def format_head_to_head_rows(duel: HeadToHead) -> list[tuple[str, str, str, str]
             "",
         ),
         (t("p-value"), t(chance), formatting.format_number(duel.p_value, 2), ""),
-        (t("Smallest win rate that would show"), seen, share(0.5 + duel.detectable), ""),
+        (t("Smallest detectable win rate"), seen, share(0.5 + duel.detectable), ""),
     ]
 
 

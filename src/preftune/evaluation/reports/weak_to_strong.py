@@ -49,7 +49,9 @@ def describe_recovered_gap(result: Mapping[str, Any]) -> str:
     text = t("Held-out accuracy: weak model {weak}, student {student}, ceiling {ceiling}.", **rates)
     recovered = result["recovered"]
     if recovered["value"] is None:
-        return text + t(" The ceiling is less than 3 points above the weak model, so the recovered share says nothing.")
+        return text + t(
+            " The ceiling is less than 3 points above the weak model, so the recovered share is not meaningful."
+        )
     interval = ""
     if recovered["low"] is not None:
         interval = t(" (95% interval {low} to {high})", low=f"{recovered['low']:.0%}", high=f"{recovered['high']:.0%}")

@@ -173,15 +173,15 @@ class RunRanking:
     def _describe_uncertainty(self, others: Sequence[RunResult]) -> str:
         """Say which runs may be as good as the best one."""
         if any(self.gap(other) is None for other in others):
-            return t("This figure has no interval: small differences may be chance.")
+            return t("This metric has no interval: small differences may be chance.")
         if len(self.tied_with_best) < len(others):
             return t(
                 "It cannot be told apart from {names}: these differences may be chance.",
                 names=t(", ").join(self.tied_with_best),
             )
         if self.seeds:
-            return t("But these settings cannot be told apart: more seeds would tell.")
-        return t("But the runs cannot be told apart: the differences may be chance. More held-out records would tell.")
+            return t("But these settings cannot be told apart: run more seeds.")
+        return t("But the runs cannot be told apart: the differences may be chance. Hold out more records.")
 
 
 def rank_settings_over_seeds(ranked: RunRanking, runs: Mapping[str, tuple[str, str]]) -> RunRanking:

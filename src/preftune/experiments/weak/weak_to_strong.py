@@ -34,6 +34,7 @@ from preftune.models.open import open_reward_model
 from preftune.models.values import Values, compute_response_values
 from preftune.runs.directory import FINAL
 from preftune.runs.job import Job
+from preftune.runs.resume import ResumeState
 from preftune.statistics import Estimate, accuracy_ci, clustered_ci, replace_non_finite
 from preftune.training.check import CheckResult
 from preftune.training.prepared import PreparedRun, prepare_run, train_run
@@ -49,11 +50,11 @@ MIN_GAP = 0.03
 class WeakToStrongRun(PreparedRun):
     """Three runs that train reward models, and their comparison."""
 
-    def __init__(self, method: Method, config: WeakConfig, world: Processes) -> None:
+    def __init__(self, method: Method, config: WeakConfig, world: Processes, resume: ResumeState | None = None) -> None:
         require_one_process("weak-to-strong training")
         self.config = config
         self.world = world
-        splits = read_splits(config)
+        splits = read_splits(config, resume=resume)
         assert splits.held_out is not None
         self.held_out = splits.held_out.examples
         _require_labels(self.held_out, config)
