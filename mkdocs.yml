@@ -1,6 +1,6 @@
 # The manual as a site: `make site` writes it to site/. The pages are those in docs/, which GitHub shows too.
 site_name: Preftune
-repo_url: https://git.example.org/preftune
+repo_url: !ENV [PREFTUNE_REPO_URL, null]  # set it when you publish the site, so that links to source files work
 theme:
   name: material
   font: false  # nothing is loaded from elsewhere

@@ -20,6 +20,7 @@ from preftune.data.packing.batch import collate, plan_microbatches
 from preftune.data.records import Example, Message, Response
 from preftune.methods import find_method
 from preftune.models import load
+from preftune.models.encoder_io import load_pair_tokenizer
 
 PER_STEP = 8
 
@@ -40,7 +41,9 @@ def preftune(method_name: str, model: str, rows: list[dict[str, Any]], options: 
         )
         for i, r in enumerate(rows)
     ]
-    tokenized = load.load_tokenizer(load.locate_model(model)).tokenize(examples, options.max_length).tokenized
+    source = load.locate_model(model)
+    tokenizer = load_pair_tokenizer(source) if load.is_bidirectional_encoder(source) else load.load_tokenizer(source)
+    tokenized = tokenizer.tokenize(examples, options.max_length).tokenized
     learner = our_learner(
         find_method(method_name),
         Path(model),
@@ -138,7 +141,8 @@ def trl(method_name: str, model: str, rows: list[dict[str, Any]], options: argpa
         arguments: Any = DPOConfig(beta=0.1, **shared)
         limit = {"ref_model": language_model.from_pretrained(model, dtype=torch.float32)}
     else:
-        tokenizer.pad_token = tokenizer.unk_token
+        if tokenizer.pad_token in (None, tokenizer.eos_token):
+            tokenizer.pad_token = tokenizer.unk_token
         loaded = AutoModelForSequenceClassification.from_pretrained(model, num_labels=1, dtype=torch.float32)
         loaded.config.pad_token_id = tokenizer.pad_token_id
         kind, arguments, limit = RewardTrainer, RewardConfig(**shared), {}

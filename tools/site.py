@@ -10,6 +10,7 @@ from latex2mathml.converter import convert
 
 DOCS = Path(__file__).parents[1] / "docs"
 _CODE = re.compile(r"(^```.*?^```|`[^`\n]+`)", re.DOTALL | re.MULTILINE)
+_LINK = re.compile(r"\]\((?P<path>\.\./[^)#\s]+)(?P<anchor>#[^)\s]*)?\)")
 _FORMULA = re.compile(r"\$\$(?P<block>.+?)\$\$|(?<![\w$])\$(?P<inline>[^$\n]+)\$(?!\w)")
 
 
@@ -17,17 +18,20 @@ def on_page_markdown(markdown: str, page: Any, config: Any, **others: Any) -> st
     """Transform a page's Markdown. MkDocs calls this for each page."""
     folder = (DOCS / page.file.src_uri).parent
 
-    def link(match: re.Match[str]) -> str:
-        target = (folder / match[1]).resolve()
+    def rewrite_link(match: re.Match[str]) -> str:
+        target = (folder / match["path"]).resolve()
         if target.is_relative_to(DOCS) or not target.exists():
             return match[0]
-        return f"]({config['repo_url']}/blob/main/{target.relative_to(DOCS.parent).as_posix()}{match[2] or ''})"
+        path = target.relative_to(DOCS.parent).as_posix()
+        if not config["repo_url"]:
+            return f'](#){{ title="{path} in the repository" }}'
+        return f"]({config['repo_url']}/blob/main/{path}{match['anchor'] or ''})"
 
     parts = _CODE.split(markdown)  # every second part is code
-    parts[::2] = [re.sub(r"\]\((\.\./[^)#\s]+)(#[^)\s]*)?\)", link, _FORMULA.sub(_drawn, part)) for part in parts[::2]]
+    parts[::2] = [_LINK.sub(rewrite_link, _FORMULA.sub(_render_formula, part)) for part in parts[::2]]
     return "".join(parts)
 
 
-def _drawn(formula: re.Match[str]) -> str:
+def _render_formula(formula: re.Match[str]) -> str:
     drawing: str = convert(formula["block"] or formula["inline"], display="block" if formula["block"] else "inline")
     return drawing

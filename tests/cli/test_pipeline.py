@@ -15,7 +15,7 @@ from preftune.cli.main import app
 from preftune.cli.main import run as preftune
 from preftune.cli.pipeline import PipelineConfig, load_pipeline, plan_stages, run_stages
 from preftune.errors import UserError
-from tests import tiny
+from tests import tiny, tiny_encoders
 
 ROOT = Path(__file__).parents[2]
 
@@ -104,3 +104,31 @@ def test_the_recipe_is_valid_and_mistakes_are_one_line(tmp_path: Path) -> None:
     (tmp_path / "p.yml").write_text("output: o\nstages: {a: ls}\n")
     with pytest.raises(UserError, match="a command that begins with `preftune`"):
         load_pipeline(tmp_path / "p.yml")
+
+
+def test_inputs_reach_settings_and_commands_and_can_be_overridden():
+    stages = {stage.name: stage.words for stage in plan_stages(load_pipeline(ROOT / "recipes/hh.yml"))}
+    assert resolve_arguments(stages["sft"][1:])[1].data.path == ("Anthropic/hh-rlhf",)
+    local = load_pipeline(ROOT / "recipes/hh.yml", ["inputs.pairs=sample:hh_pairs"])
+    stages = {stage.name: stage.words for stage in plan_stages(local)}
+    assert resolve_arguments(stages["sft"][1:])[1].data.path == ("sample:hh_pairs",)
+    assert stages["judge_accuracy"][2] == "sample:hh_pairs"
+
+
+@pytest.mark.slow
+def test_the_hh_recipe_runs_to_its_end_on_tiny_models(tmp_path):
+    overrides = [
+        f"output={tmp_path / 'out'}",
+        f"inputs.model={tiny.save(tmp_path / 'policy')}",
+        f"inputs.judge_model={tiny_encoders.save(tmp_path / 'encoder', 'modernbert')}",
+        "inputs.pairs=sample:support",
+        "inputs.judge_pairs=sample:hh_pairs",
+        "shared.max_steps=2",
+        "stages.ppo.max_steps=2",
+        "stages.ppo.rollout.max_new_tokens=8",
+        "stages.bon.rollout.max_new_tokens=8",
+        "stages.bon.rollout.prompts=8",
+        *(f"stages.{name}.ability_test=false" for name in ("sft", "dpo", "ppo", "bon")),
+    ]
+    assert preftune(["run", str(ROOT / "recipes/hh.yml"), *overrides]) == 0
+    assert (tmp_path / "out" / "curve" / "index.html").is_file()

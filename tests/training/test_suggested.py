@@ -72,3 +72,12 @@ def test_the_command_names_three_and_how_to_go_on(
 def test_an_ordinary_training_is_measured_without_the_model() -> None:
     small, large = model_suggestions.estimate_requirements(MODELS[:2])
     assert 0 < small.seconds < large.seconds and MODELS[0].parameters * 4 < small.memory < large.memory
+
+
+def test_the_reward_encoder_follows_the_language_and_the_time():
+    from preftune.training.model_suggestions import MODELS, ModelRequirements, suggest_reward_encoder
+
+    rows = [(MODELS[2], ModelRequirements(MODELS[2].name, seconds=3600, memory=1, available=2))]
+    assert suggest_reward_encoder("en", 30, rows).endswith("all-MiniLM-L6-v2")
+    assert suggest_reward_encoder("en", 120, rows).endswith("ModernBERT-base")
+    assert "multilingual" in suggest_reward_encoder("zh", 30, rows)

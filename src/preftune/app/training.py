@@ -58,7 +58,14 @@ from preftune.launch.listing import RunEntry, find_run_entry, list_run_entries
 from preftune.methods import find_method
 from preftune.runs.directory import FINAL
 from preftune.text import count_words, is_chinese
-from preftune.training.model_suggestions import COMPARISONS, WORDS, Model, list_models_for_language, suggest_models
+from preftune.training.model_suggestions import (
+    COMPARISONS,
+    WORDS,
+    Model,
+    list_models_for_language,
+    suggest_models,
+    suggest_reward_encoder,
+)
 
 router = APIRouter(prefix="/train")
 
@@ -328,6 +335,7 @@ def _render_training_form(request: Request, person: Any, asked: TrainingForm, mi
         own_votes=count_model_comparison_votes(engine),
         kept_aside=_count_held_out_prompts(engine, chosen),
         detectable_percent=detectable_percent,
+        reward_encoder=suggest_reward_encoder(asked.language, DEFAULT_MINUTES, ()),
     )
 
 

@@ -72,6 +72,10 @@ def models(
         *model_suggestions.SETTINGS,
     ]
     console.print(f"  {' '.join(line)}", soft_wrap=True, markup=False, highlight=False)
+    encoder = model_suggestions.suggest_reward_encoder(language, minutes, rows)
+    console.print(t("For a reward model, an encoder is much faster to train:"), highlight=False)
+    reward_command = f"  preftune train reward model={encoder} data=YOUR_DATA eval_fraction=0.1 output=runs/reward"
+    console.print(reward_command, soft_wrap=True, markup=False, highlight=False)
 
 
 def _format_training_time(minutes: float, budget: int) -> str:

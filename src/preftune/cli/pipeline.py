@@ -2,6 +2,7 @@
 
 Each stage is an ordinary command. Finished stages are skipped, and an interrupted one resumes. In a setting or a
 command, `stage:NAME` is the final model of an earlier training stage, and `stage:NAME/FILE` a file in a stage's folder.
+`input:NAME` is an entry of the pipeline's `inputs`, which the command line can override.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import hashlib
 import json
 import re
 import shlex
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -33,6 +34,7 @@ from preftune.utils.durable import file_sha256, write_atomically
 STATE_FILE = "pipeline.json"
 """The file that records, for each stage, the hash of its inputs and whether it has finished."""
 _STAGE_REFERENCE = re.compile(r"\bstage:([A-Za-z0-9][\w.-]*)(/[^\s,\]\"']*)?")
+_INPUT_REFERENCE = re.compile(r"\binput:([A-Za-z]\w*)")
 
 
 StageName = Annotated[str, Field(pattern=r"^[A-Za-z0-9][\w.-]*$")]
@@ -42,6 +44,7 @@ class PipelineConfig(Section):
     """Stages by name, in the order in which they run."""
 
     output: Text = Field(description="Folder of the pipeline; each stage has a folder in it.")
+    inputs: dict[str, Text] = Field({}, description="Named datasets or models, which stages use as `input:NAME`.")
     shared: dict[str, Any] = Field({}, description="Settings of all trainings.")
     stages: dict[StageName, dict[str, Any] | str] = Field(
         description="A training, as its settings (`use` is the method; default: the stage's name), "
@@ -59,8 +62,8 @@ class PipelineConfig(Section):
         return self
 
 
-def load_pipeline(path: Path) -> PipelineConfig:
-    """Read a pipeline file. Raises UserError with the file and the key if it is invalid."""
+def load_pipeline(path: Path, overrides: Sequence[str] = ()) -> PipelineConfig:
+    """Read a pipeline file and apply `key=value` overrides. Raises UserError with the key if it is invalid."""
     if not path.is_file():
         raise UserError(
             "no such file", where=str(path), fix="Start from recipes/pipeline.yml; `preftune recipes` writes it."
@@ -74,7 +77,7 @@ def load_pipeline(path: Path) -> PipelineConfig:
             where=str(path),
             fix=t("Run preftune train {method}{path}", method, path),
         )
-    return configfile.load_config(PipelineConfig, path)
+    return configfile.load_config(PipelineConfig, path, overrides)
 
 
 @dataclass(frozen=True)
@@ -92,11 +95,12 @@ def plan_stages(config: PipelineConfig) -> list[PipelineStage]:
     for name, stage in config.stages.items():
         if isinstance(stage, str):
             command_words = []
-            arguments = shlex.split(stage)[1:]
+            arguments = [_insert_inputs(word, config.inputs) for word in shlex.split(stage)[1:]]
         else:
             settings = {**config.shared, **stage, "output": str(Path(config.output, name))}
             command_words = ["train", str(settings.pop("use", name))]
-            arguments = [f"{key}={json.dumps(value)}" for key, value in settings.items()]
+            escaped = {key: json.dumps(value)[1:-1] for key, value in config.inputs.items()}
+            arguments = [_insert_inputs(f"{key}={json.dumps(value)}", escaped) for key, value in settings.items()]
         reads = _find_dependencies(name, arguments, [earlier.name for earlier in planned])
         words = [
             *command_words,
@@ -104,6 +108,11 @@ def plan_stages(config: PipelineConfig) -> list[PipelineStage]:
         ]
         planned.append(PipelineStage(name, tuple(words), reads))
     return planned
+
+
+def _insert_inputs(argument: str, inputs: Mapping[str, str]) -> str:
+    """Replace each `input:NAME` that names one of the inputs with its value."""
+    return _INPUT_REFERENCE.sub(lambda reference: inputs.get(reference[1], reference[0]), argument)
 
 
 def _find_dependencies(name: str, arguments: Sequence[str], earlier: Sequence[str]) -> tuple[str, ...]:
@@ -205,9 +214,15 @@ def _update_state(output: Path, state: dict[str, Any], name: str, value: dict[st
 @command("preftune run recipes/pipeline.yml")
 def run_pipeline(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File with the stages.", show_default=False)],
+    settings: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="[KEY=VALUE]...", help="Overrides, such as inputs.pairs=mine.jsonl.", show_default=False
+        ),
+    ] = None,
 ) -> None:
     """Run a pipeline of training runs and other commands in order. Repeat it to resume; finished stages are skipped."""
     from preftune.cli.common.console import progress_console
     from preftune.cli.main import run as run_command
 
-    raise typer.Exit(run_stages(load_pipeline(file), run_command, progress_console()))
+    raise typer.Exit(run_stages(load_pipeline(file, settings or ()), run_command, progress_console()))

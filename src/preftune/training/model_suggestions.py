@@ -133,3 +133,21 @@ def suggest_models(
 def fits_time_and_memory(needs: ModelRequirements, minutes: float) -> bool:
     """Return whether a model trains within `minutes` and fits into memory."""
     return needs.seconds <= 60 * minutes and needs.memory <= needs.available
+
+
+REWARD_ENCODERS = {
+    "en": ("sentence-transformers/all-MiniLM-L6-v2", "answerdotai/ModernBERT-base"),
+    "other": ("sentence-transformers/paraphrase-multilingual-MiniLM-L12-v2", "FacebookAI/xlm-roberta-base"),
+}
+"""A small and a base-size encoder for reward models, by language."""
+BASE_ENCODER_MIN_PARAMETERS = 500_000_000
+"""A computer that can train a language model of this size in time can afford the base-size encoder."""
+
+
+def suggest_reward_encoder(language: str, minutes: float, rows: Sequence[tuple[Model, ModelRequirements]]) -> str:
+    """Return the encoder to train as a reward model, given the language models that `suggest_models` returned."""
+    small, base = REWARD_ENCODERS.get(language, REWARD_ENCODERS["other"])
+    for model, needs in rows:
+        if model.parameters >= BASE_ENCODER_MIN_PARAMETERS and fits_time_and_memory(needs, minutes):
+            return base
+    return small
