@@ -1,6 +1,6 @@
 # The RLHF pipeline on Anthropic's HH data: SFT, a reward model, then DPO, PPO and best-of-N. Many hours on two CPU cores.
 #   preftune run recipes/hh.yml
-# With local files, which must not share pairs: preftune run recipes/hh.yml inputs.pairs=train.jsonl inputs.judge_pairs=other.jsonl
+# With local files, which must not share pairs: preftune run recipes/hh.yml --set inputs.pairs=train.jsonl --set inputs.judge_pairs=other.jsonl
 # The policies are scored by a judge that none of them was trained against: another architecture, trained on other pairs.
 # Each `*_vs_sft` folder has the length-controlled win rate and the answers. `curve/index.html` plots reward against KL.
 # The data contains offensive text. The settings are starting points, and have not been tuned.

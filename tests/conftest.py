@@ -22,6 +22,7 @@ sys.dont_write_bytecode = False
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 os.environ.setdefault("HF_HUB_OFFLINE", "1")  # no test depends on the network
 os.environ.setdefault("PREFTUNE_GROUNDEDNESS_MODEL", "overlap")
+os.environ.setdefault("PREFTUNE_EMBEDDING_MODEL", "none")
 # No test depends on the hardware: `auto` means fp32 on the CPU, also in subprocesses. `PREFTUNE_PRECISION=bf16 make test` tests bf16.
 os.environ["PREFTUNE_DEVICE"] = "cpu"
 if os.environ.get("PREFTUNE_PRECISION") != "bf16":

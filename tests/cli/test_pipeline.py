@@ -130,5 +130,5 @@ def test_the_hh_recipe_runs_to_its_end_on_tiny_models(tmp_path):
         "stages.bon.rollout.prompts=8",
         *(f"stages.{name}.ability_test=false" for name in ("sft", "dpo", "ppo", "bon")),
     ]
-    assert preftune(["run", str(ROOT / "recipes/hh.yml"), *overrides]) == 0
+    assert preftune(["run", str(ROOT / "recipes/hh.yml"), *(f"--set={override}" for override in overrides)]) == 0
     assert (tmp_path / "out" / "curve" / "index.html").is_file()

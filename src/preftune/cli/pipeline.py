@@ -211,13 +211,16 @@ def _update_state(output: Path, state: dict[str, Any], name: str, value: dict[st
     write_atomically(output / STATE_FILE, json.dumps(state, indent=1).encode())
 
 
-@command("preftune run recipes/pipeline.yml")
+@command(
+    "preftune run recipes/pipeline.yml",
+    "preftune run recipes/hh.yml --set inputs.pairs=train.jsonl --set inputs.judge_pairs=other.jsonl",
+)
 def run_pipeline(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File with the stages.", show_default=False)],
     settings: Annotated[
         list[str] | None,
-        typer.Argument(
-            metavar="[KEY=VALUE]...", help="Overrides, such as inputs.pairs=mine.jsonl.", show_default=False
+        typer.Option(
+            "--set", metavar="KEY=VALUE", help="Override a key of the file. Can be repeated.", show_default=False
         ),
     ] = None,
 ) -> None:
