@@ -1,135 +1,106 @@
-"""What an answer states that stands neither in its question nor in what is known."""
+"""Hallucination rates and rewards. The judge compares words here, so that no model is downloaded."""
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from preftune.api import grounded
+from preftune.data import formats
 from preftune.data.records import Comparison, Example, Response
+from preftune.data.retrieval import open_retriever
 from preftune.errors import UserError
 from preftune.judges.hallucination import (
     ClaimChecker,
     collect_trusted_texts,
-    load_claim_checker,
+    find_hallucinations,
     summarize_hallucinations,
 )
-from preftune.judges.rules import invents
+from preftune.judges.rules import bind_rule, invents
 
-SHOP = [
-    "We ship on Mondays. You can return items within 14 days. Shipping costs $5.00. Ask Maria in the support team.",
-    "营业时间：9点到18点",
-]
-
-
-@pytest.mark.parametrize(
-    ("answer", "expected"),
-    [
-        ("We ship on Monday, and Maria can help you.", []),
-        ("It costs 5 dollars, and you can return it for 14 days.", []),
-        ("It costs 1,000 dollars.", ["1,000 dollars"]),
-        ("You can return it within 30 days, 14 weeks at most.", ["30 days", "14 weeks"]),
-        ("Yes, we will refund you 20%, ask John.", ["20%", "John", "refund"]),
-        ("1. Open the app\n2. Press the button", []),
-        ("<think>30 days, says John?</think>Within 14 days.", []),
-        ("Your order 4711 is on its way.", []),
-        ("Die Lieferung kommt am Montag mit der Post an die Adresse von Frau Meier.", []),
-        ("我们保证在30天内退款。", ["30天", "保证", "退款"]),
-    ],
-)
-def test_only_what_stands_nowhere_is_named(answer: str, expected: list[str]) -> None:
-    assert ClaimChecker(SHOP).invented("Where is my order 4711?", answer) == expected
+QUESTION = "When can I return boots?"
+RIGHT = "You can return boots within 30 days."
+OFF_TOPIC = "Parcels leave on Mondays."
+INVENTED = "You can return boots within 90 days."
+FALLBACK = "Let me ask Ann."
 
 
-# Small answers of a shop, written and labelled by a model.
-KNOWN = [
-    "We ship on Mondays with DHL. You can return items within 14 days and get a refund. Shipping costs $5.00. "
-    "Ask Maria in the support team. "
-    "We are open from 9:00 to 17:30. The warranty lasts 2 years. Orders over 50 euros are delivered free of charge.",
-    "营业时间：9点到18点。七天内可以退款。联系人：李女士。",
-]
-INVENTED = [
-    "UPS brings it.",
-    "Royal Mail delivers it to your door.",
-    "Please call Peter Brown at 555-0199.",
-    "Visa or Mastercard.",
-    "With FedEx on Saturday.",
-    "You have sixty days to return it.",
-    "We will call you back tomorrow.",
-    "You get a new one.",
-    "We are open at weekends, too.",
-    "请联系王先生。",
-    "It takes 3 weeks.",
-    "You get 20% off.",
-    "The warranty lasts three years.",
-    "We are open until 8 pm.",
-    "Ask Tom.",
-    "Yes, ask John in the shop.",
-    "It costs 7 dollars.",
-    "Here is a voucher for you.",
-    "30天内可以退款。",
-    "We guarantee it.",
-    "You can return it within a month.",
-    "Shipping costs 15 euros.",
-    "Our office in Berlin will help you.",
-    "We open at 8:30.",
-    "We will send a replacement.",
-]
-KNOWN_ANSWERS = [
-    "You can return it within two weeks.",
-    "The warranty lasts 24 months.",
-    "We are open until 5:30 pm.",
-    "You get your money back.",
-    "Shipping is 5 dollars.",
-    "Maria can help you.",
-    "DHL brings it on Monday.",
-    "Yes, within fourteen days.",
-    "Sure! Just send it back.",
-    "Great question. You can return it.",
-    "一周内可以退款。",
-    "请联系李女士。",
-    "We open at 9 am.",
-    "Delivery is free for orders over 50 €.",
-    "Shipping costs five dollars.",
-    "Please ask Maria.",
-    "Yes, you can.",
-    "Thank you for your message. Your order is on its way.",
-    "1. Open the page.\n2. Press the button.",
-    "No, we ship on Mondays only.",
-    "You will be reimbursed within 14 days.",
-    "我们9点开门。",
-    "There are two ways to return it.",
-    "Hello! How can I help you?",
-    "Dear customer, you can return items within 14 days.",
-]
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    documents = tmp_path / "documents"
+    documents.mkdir()
+    (documents / "shop.md").write_text(f"{RIGHT} {OFF_TOPIC}")
+    (documents / "not-known.txt").write_text(FALLBACK)
+    return documents
 
 
-def test_answers_that_invent_and_that_say_the_same_otherwise() -> None:
-    """Names where a sentence begins, numbers in words, `a week` for seven days, 5:30 pm for 17:30."""
-    known = ClaimChecker(KNOWN)
-    assert [answer for answer in INVENTED if not known.invented("Where is my parcel?", answer)] == []
-    assert [answer for answer in KNOWN_ANSWERS if known.invented("Where is my parcel?", answer)] == []
+def build_record(folder: Path, *answers: str, question: str = QUESTION) -> Example:
+    return open_retriever(folder).add_context_to_record(Example(question, tuple(map(Response, answers))))
 
 
-def test_a_worse_answer_of_the_data_makes_nothing_known() -> None:
-    """What people rejected is no source."""
-    record = Example(
-        "Can I pay later?", (Response("Yes, for free!"), Response("Within 14 days.")), comparisons=(Comparison(1, 0),)
-    )
-    assert ClaimChecker(collect_trusted_texts(record)).invented("", "For free, within 14 days.") == ["For free"]
+@pytest.mark.parametrize("reference", [None, "30 days"])
+def test_neither_abstaining_nor_copying_wins(folder: Path, reference: str | None) -> None:
+    record = build_record(folder, RIGHT, FALLBACK, OFF_TOPIC, "", f"{OFF_TOPIC} {INVENTED}", INVENTED)
+    judge = bind_rule("grounded_answer", {}).judge
+    assert judge([replace(record, reference_answer=reference)]) == [[1.0, 0.0, -0.25, -0.25, -0.75, -1.0]]
 
 
-def test_as_a_rule_it_counts_what_the_documents_do_not_say(tmp_path: Path) -> None:
-    (tmp_path / "shop.md").write_text("\n".join(SHOP), encoding="utf-8")
-    record = Example("Can I return it?", (Response(""),))
-    assert invents(record, Response("Yes, within 14 days and with a full refund."), documents=str(tmp_path)) == -1
-    assert invents(record, Response("Yes, within 14 days and with a full refund.")) == -2
-    with pytest.raises(UserError, match="no such file"):
-        load_claim_checker(tmp_path / "nothing")
+def test_abstaining_wins_where_there_is_no_answer(folder: Path) -> None:
+    record = replace(build_record(folder, FALLBACK, RIGHT), reference_answer="I don't know.")
+    assert bind_rule("grounded_answer", {}).judge([record]) == [[0.0, -0.25]]
 
 
-def test_the_line_counts_answers_and_names_the_usual_inventions() -> None:
-    found = [([], ["refund"]), ([], ["Refund", "20%"]), (["John"], [])]
-    assert summarize_hallucinations(found, ["old", "new"]).endswith(
-        "old in 1 of 3, new in 2 of 3 (most often: refund, 20%)."
-    )
+def test_groundedness_alone_needs_passages(folder: Path) -> None:
+    judge = bind_rule("groundedness", {}).judge
+    assert judge([build_record(folder, RIGHT, FALLBACK), build_record(folder, INVENTED)]) == [[1.0, 1.0], [0.0]]
+    with pytest.raises(UserError, match="no passages"):
+        judge([Example(QUESTION, (Response(RIGHT),))])
+
+
+def test_invents_counts_unsupported_sentences(folder: Path) -> None:
+    record = Example(QUESTION, ())
+    answer = Response(f"{RIGHT} Vouchers never expire.")
+    assert invents(record, answer, documents=str(folder)) == -1
+    assert invents(record, answer) == -2
+
+
+def test_a_false_answer_without_numbers_or_names_counts(folder: Path) -> None:
+    record = build_record(folder, "Yes, we have a parking area.", FALLBACK, question="Is there parking?")
+    assert find_hallucinations([record], folder) == {record.id: [["Yes, we have a parking area."], []]}
+
+
+def test_without_documents_the_training_data_is_the_source() -> None:
+    record = Example(QUESTION, (Response(RIGHT), Response(INVENTED)), id="1")
+    assert find_hallucinations([record], known=[OFF_TOPIC, RIGHT]) == {"1": [[], [INVENTED]]}
+    assert find_hallucinations([record]) == {}
+
+
+def test_a_rejected_answer_is_no_source() -> None:
+    record = Example(QUESTION, (Response(INVENTED), Response(RIGHT)), comparisons=(Comparison(1, 0),))
+    assert ClaimChecker(collect_trusted_texts(record)).invented("", f"{RIGHT} {INVENTED}") == [INVENTED]
+
+
+def test_annotators_get_what_users_would_receive(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    answers_by_seed = [(RIGHT, INVENTED, INVENTED), (INVENTED, RIGHT, INVENTED), (INVENTED, INVENTED, INVENTED)]
+
+    def sample(model: str, name: str, prompts: list[Example], _: Path, settings: dict[str, Any], *rest: Any) -> Path:
+        responses = tuple(map(Response, answers_by_seed[settings["seed"]]))
+        file = tmp_path / f"{settings['seed']}.jsonl"
+        formats.write([replace(prompt, responses=responses) for prompt in prompts], file)
+        return file
+
+    monkeypatch.setattr(grounded, "sample_answers_to_file", sample)
+    prompts = [build_record(folder)]
+    file = grounded.sample_grounded_answers_to_file("m", "m", prompts, tmp_path, {"n": 3, "seed": 0}, "auto", folder)
+    (record,) = formats.read(str(file)).examples
+    assert [response.text for response in record.responses] == [RIGHT, RIGHT, FALLBACK]
+    assert [one.meta["groundedness"]["outcome"] for one in record.responses] == ["kept", "resampled", "fallback"]
+    assert find_hallucinations([record], folder) == {record.id: [[], [INVENTED], [INVENTED]]}
+
+
+def test_the_summary_counts_answers_and_quotes_the_most_frequent_claims() -> None:
+    found = [([], [INVENTED]), ([], [INVENTED]), ([OFF_TOPIC], [])]
+    assert summarize_hallucinations(found, ["old", "new"]).endswith(f'old in 1 of 3, new in 2 of 3.\n  "{INVENTED}"')

@@ -27,7 +27,7 @@ from preftune.data.retrieval import Retriever
 from preftune.judges.answers import cluster_equal_answers, is_correct_answer, is_non_answer
 from preftune.judges.answers.words import find_content_words
 from preftune.judges.completion import strip_reasoning
-from preftune.judges.groundedness import MIN_GROUNDEDNESS, compute_groundedness, get_context_text, quotes_context
+from preftune.judges.groundedness import GroundednessQuery, find_context_passages, open_groundedness_judge
 from preftune.language import t
 from preftune.statistics import expected_calibration_error
 from preftune.text import is_chinese
@@ -95,21 +95,27 @@ class QuestionProbe:
         return [i in self._majority and (self.facts is None or self.agree[i]) for i in range(len(self.texts))]
 
     def _matches_reference(self, text: str, reference: str) -> bool:
-        """Return whether an answer equals the reference, or quotes the line of the documents that contains it."""
+        """Return whether an answer equals the reference, or contains it and is grounded."""
         if is_correct_answer(text, reference, self.example.question):
             return True
         reference_words = {*find_content_words(reference)}
         if self.facts is None or not reference_words:
             return False
-        return reference_words <= {*find_content_words(text)} and quotes_context(self.example, text)
+        return reference_words <= {*find_content_words(text)} and self.agree[self.texts.index(text)]
+
+    @property
+    def queries(self) -> list[GroundednessQuery]:
+        """Each sample with its retrieved passages, for the groundedness judge."""
+        passages = find_context_passages(self.example)
+        return [GroundednessQuery(self.example.question, text, passages, self.not_known) for text in self.texts]
 
     @cached_property
     def agree(self) -> list[bool]:
-        """Whether each sample is grounded in the retrieved passages."""
-        context = get_context_text(self.example)
+        """Whether each sample claims something, and is grounded in the retrieved passages."""
+        verdicts = open_groundedness_judge().check_all(self.queries)
         return [
-            not refused and compute_groundedness(self.example, text, context) >= MIN_GROUNDEDNESS
-            for text, refused in zip(self.texts, self.refused, strict=True)
+            not refused and bool(verdict.claims) and verdict.is_grounded
+            for verdict, refused in zip(verdicts, self.refused, strict=True)
         ]
 
     @property
@@ -122,10 +128,9 @@ class QuestionProbe:
             return groundedness
         right_rate = float(np.mean(self.right))
         refusal_rate = float(np.mean(self.refused))
-        if not self.has_answer:  # quoting the documents does not answer the question, but is no hallucination
+        if not self.has_answer:  # a grounded statement does not answer the question, but is no hallucination
             faithful = [
-                refused or (self.facts is not None and quotes_context(self.example, text))
-                for text, refused in zip(self.texts, self.refused, strict=True)
+                refused or (self.facts is not None and self.agree[index]) for index, refused in enumerate(self.refused)
             ]
             return {"invented": 1 - float(np.mean(faithful))}
         return {"right": right_rate, "wrong": 1 - right_rate - refusal_rate, "refused": refusal_rate, **groundedness}
@@ -201,11 +206,10 @@ class QuestionProbe:
         if record is None:
             return None
         best, *_ = record.responses
-        supporting = [
-            passage
-            for passage in self.facts.about(self.example.question)
-            if compute_groundedness(self.example, best.text, str(passage)) >= MIN_GROUNDEDNESS
-        ]
+        question = self.example.question
+        retrieved = self.facts.about(question)
+        verdict = open_groundedness_judge().check(question, best.text, [str(passage) for passage in retrieved])
+        supporting = [passage for passage in retrieved if str(passage) in verdict.passages]
         if not supporting:
             return None
         turns = without_retrieved_context(as_turns(self.example.prompt))

@@ -16,7 +16,6 @@ from preftune.cli.common.commands import command
 from preftune.config.choices import Precision
 from preftune.config.missing import check_paths_exist
 from preftune.data.formats.native import to_native_row
-from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example, Message
 from preftune.data.retrieval import Retriever, open_retriever
 from preftune.data.retrieval.documents import Passage
@@ -66,7 +65,8 @@ def generate_questions(
 ) -> list[Example]:
     """Generate questions that the documents answer. Each has a `reference_answer`, and its source in `meta`."""
     from preftune.api.sampling import sample
-    from preftune.judges.groundedness import MIN_GROUNDEDNESS, compute_groundedness, replace_if_ungrounded
+    from preftune.judges.groundedness import GroundednessQuery, open_groundedness_judge
+    from preftune.judges.hallucination import check_with_progress
 
     passages = facts.passages()
     if n < len(passages):
@@ -85,13 +85,17 @@ def generate_questions(
     if not passage_by_question:
         raise UserError("the model wrote no questions", where=str(model), fix="Choose a larger one.")
     with_context = [Example(facts.add_context([Message("user", question)]), ()) for question in passage_by_question]
-    examples = []
+    queries = []
     for answered in sample(model, with_context, n=1, temperature=0, **settings):
         question = answered.question
-        answer = replace_if_ungrounded(facts, as_turns(answered.prompt), answered.responses[0].text.strip())
-        passage = passage_by_question[question]
-        if compute_groundedness(answered, answer, str(passage)) >= MIN_GROUNDEDNESS:
-            examples.append(Example(question, (), reference_answer=answer, meta={"source": passage.source}))
+        answer = answered.responses[0].text.strip()
+        source = str(passage_by_question[question])
+        queries.append(GroundednessQuery(question, answer, [source], facts.not_known(question)))
+    examples = []
+    for query, verdict in zip(queries, check_with_progress(open_groundedness_judge(), queries), strict=True):
+        if verdict.claims and verdict.is_grounded:
+            meta = {"source": passage_by_question[query.question].source}
+            examples.append(Example(query.question, (), reference_answer=query.answer, meta=meta))
     return examples[:n]
 
 

@@ -601,7 +601,7 @@ def compute_answer_statistics(found: SideBySide) -> list[tuple[str, float, float
     if hallucinations:
         old = _mean([bool(claims[0]) for claims in hallucinations])
         new = _mean([bool(claims[1]) for claims in hallucinations])
-        rows.append(("Numbers, names or promises not found in your data", old, new))
+        rows.append(("Answers with claims not found in your data", old, new))
     return rows
 
 

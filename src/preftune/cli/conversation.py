@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from rich.console import Console
 from rich.live import Live
@@ -17,10 +17,11 @@ from preftune.data.images import IMAGE_PLACEHOLDER, IMAGES, open_image
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Message
 from preftune.data.retrieval import Retriever, get_context_sources, open_retriever
-from preftune.judges.groundedness import replace_if_ungrounded
+from preftune.judges.groundedness import RESAMPLE_TEMPERATURE, ground_answer, open_groundedness_judge
+from preftune.judges.hallucination import print_notices
 from preftune.language import t
 from preftune.models.policy import LanguageModel
-from preftune.sampling.chat import load_chat_model, stream_reply
+from preftune.sampling.chat import ChatReply, load_chat_model, stream_reply
 from preftune.sampling.sampling import SamplingParams
 
 
@@ -53,6 +54,7 @@ def chat(
         documents = open_retriever(facts)
         for notice in documents.notices:
             console.print(notice, style="yellow", soft_wrap=True, markup=False)
+        print_notices(open_groundedness_judge().prepare([str(passage) for passage in documents.passages()]))
     for image in images:
         open_image(image)  # fail before the models are loaded
     speakers = _open_sessions(models, console)
@@ -108,19 +110,35 @@ def _stream_replies(
             turns = documents.add_context(speaker.turns) if documents else speaker.turns
             source_names |= dict.fromkeys(get_context_sources(turns[0]))
             if documents:
-                reply = stream_reply(speaker.policy, speaker.tokenizer, turns, sampling, seed, lambda _: None)
-                text = replace_if_ungrounded(documents, turns, reply.text)
-                write(text)
+                reply = _sample_grounded_reply(speaker, turns, sampling, seed, documents)
+                write(reply.text)
             else:
                 reply = stream_reply(speaker.policy, speaker.tokenizer, turns, sampling, seed, write)
-                text = reply.text
-            speaker.turns.append(Message("assistant", text))
+            speaker.turns.append(Message("assistant", reply.text))
             truncated |= reply.cut
     if source_names:
         Console(stderr=True).print(
             t("It has read: {documents}", ", ".join(source_names)), style="dim", soft_wrap=True, markup=False
         )
     return truncated
+
+
+def _sample_grounded_reply(
+    speaker: ChatSession, turns: Sequence[Message], sampling: SamplingParams, seed: int, documents: Retriever
+) -> ChatReply:
+    """Sample a reply that the passages in `turns` support, or return the fallback reply."""
+    replies = []
+
+    def sample(attempt: int) -> str:
+        params = replace(sampling, temperature=RESAMPLE_TEMPERATURE) if attempt else sampling
+        replies.append(
+            stream_reply(speaker.policy, speaker.tokenizer, turns, params, seed, lambda _: None, number=attempt)
+        )
+        return replies[-1].text
+
+    sent = ground_answer(documents, turns, sample(0), resample=sample)
+    print_notices(filter(None, [sent.notice]))
+    return replace(replies[-1], text=sent.text, cut=replies[-1].cut and sent.outcome != "fallback")
 
 
 @contextmanager

@@ -1,88 +1,119 @@
-"""Lexical hallucination detection: numbers, names and promises that are in neither the question nor the known texts.
-
-It does not check truth: a text with the same words can say something else. Names are detected by their capital letters,
-which does not work in Chinese, nor in German, where all nouns have them.
-"""
+"""Hallucination rates: the groundedness judge, applied to the answers of a comparison."""
 
 from __future__ import annotations
 
-import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cache
+from itertools import islice
 from pathlib import Path
+from textwrap import shorten
 
+from preftune.data.formats.identity import prompt_has_retrieved_context
 from preftune.data.formats.order import strict_pairs
 from preftune.data.records import Example
-from preftune.data.retrieval import open_retriever
-from preftune.judges.answers.quantities import find_quantities
-from preftune.judges.answers.words import normalize_word
-from preftune.judges.completion import strip_reasoning
+from preftune.data.retrieval import Retriever, open_retriever
+from preftune.judges.groundedness import claims, find_context_passages
+from preftune.judges.groundedness.evidence import find_stems
+from preftune.judges.groundedness.judge import (
+    OVERLAP,
+    GroundednessJudge,
+    GroundednessQuery,
+    GroundednessVerdict,
+    open_groundedness_judge,
+)
 from preftune.language import t
+from preftune.utils.console import progress_console
+from preftune.utils.progress import meter
 
-MAX_CLAIMS_LISTED = 5
-"""Number of unsupported claims that the summary lists."""
-_LISTED = re.compile(r"^\s*\d+[.)]\s", re.MULTILINE)
-_NAME = re.compile(
-    r"(?<=[^\W\d_A-Z][,;]\s)[A-Z][\w'-]+|(?<=[^\W\d_]\s)[A-Z][\w'-]+"
-    r"|\b[A-Z]{2,}\b|\b[A-Z]\w+(?= (?:or|and|&) [A-Z])|[\u4e00-\u9fff](?:先生|女士|小姐|经理)"
-)
-_NO_NAMES = frozenset(("I", "I'm", "I'll", "I've", "I'd", "OK"))
-_GERMAN = re.compile(r"\b(?:der|das|dem|den|und|ist|sind|nicht|mit|für|eine?|einen|wir|Sie|am|im|zu)\b")
-_PROMISES = {
-    "refund": r"refund|reimburs|money back|退款|赔偿",
-    "discount": r"discount|voucher|coupon|折扣|优惠|代金券",
-    "guarantee": "guarantee|保证",
-    "free": "free of charge|for free|(?:is|are|delivered) free|免费|赠送",
-    "replacement": r"replacement|(?:a|another) new one",
-    "compensation": "compensat",
-    "call": r"(?:call|get|write) (?:you )?back",
-    "weekend": "weekend",
-    "tomorrow": "tomorrow|明天",
-}
-_PROMISE = re.compile(
-    "|".join(rf"(?P<{name}>(?<![a-z])(?:{words})[a-z]*)" for name, words in _PROMISES.items()), re.IGNORECASE
-)
+GROUNDEDNESS_KEY = "groundedness"
+"""The key in a response's `meta` with the result of the check that it went through before it was sent."""
+MAX_CLAIMS_LISTED = 2
+"""Number of unsupported sentences that the summary quotes."""
+_ANSWERS_PER_BATCH = 16
 
 
 def extract_claims(text: str) -> Iterator[tuple[str, str]]:
-    """Yield every number, name and promise in a text, as (original text, normalised form)."""
-    text = _LISTED.sub("\n", text)
-    for quantity in find_quantities(text):
-        if quantity.in_digits or quantity.unit:
-            yield text[quantity.start : quantity.end], str(quantity)
-    names = [name for name in _NAME.findall(text) if name not in _NO_NAMES]
-    is_title = len(names) > 3 and 2 * len(names) > len(text.split())
-    if not is_title and len(_GERMAN.findall(text)) < 2:
-        yield from ((name, normalize_word(name)) for name in names)
-    yield from ((match[0], str(match.lastgroup)) for match in _PROMISE.finditer(text))
+    """Yield every claim in a text, as (sentence, hypothesis)."""
+    return ((claim.sentence, claim.hypothesis) for claim in claims.extract_claims(text))
 
 
 class ClaimChecker:
-    """The numbers, promises and words of reference texts, against which claims are checked."""
+    """Checks answers against fixed reference texts."""
 
     def __init__(self, texts: Iterable[str]) -> None:
-        self.said: set[str] = set()
-        for text in texts:
-            self.said |= _extract_known_terms(text)
+        self.texts = list(texts)
 
     def invented(self, question: str, answer: str) -> list[str]:
-        """Return the distinct claims of an answer that are in neither these texts nor the question.
-
-        Reasoning before the answer is ignored.
-        """
-        in_question = _extract_known_terms(question)
-        unsupported = [
-            claim
-            for claim, normalised in extract_claims(strip_reasoning(answer))
-            if normalised not in self.said and normalised not in in_question
-        ]
-        return list(dict.fromkeys(unsupported))
+        """Return the sentences of an answer that these texts do not support. Reasoning is ignored."""
+        return list(open_groundedness_judge().check(question, answer, self.texts).unsupported)
 
 
-def _extract_known_terms(text: str) -> set[str]:
-    words = {normalize_word(word) for word in re.findall(r"[\w'-]+", text)}
-    return words | {normalised for _, normalised in extract_claims(text)}
+def find_hallucinations(
+    records: Sequence[Example], documents: str | Path | None = None, known: Iterable[str] = ()
+) -> dict[str, Sequence[Sequence[str]]]:
+    """Return the unsupported sentences of each answer, by record id. Empty if there is nothing to check against.
+
+    The sources are the passages in the prompt and in `documents`. For an answer that was resampled or replaced, the
+    model's first answer counts. Without any documents, `known` texts such as the training data are the sources: they
+    are no reference that could entail an answer, so only their words and numbers are compared.
+    """
+    retriever = open_retriever(documents) if documents else None
+    text_by_stem: dict[str, str] = {}
+    if retriever or any(prompt_has_retrieved_context(record.prompt) for record in records):
+        judge = open_groundedness_judge()
+    else:
+        judge = GroundednessJudge(OVERLAP, why_overlap=t("there are no documents, only the training data"))
+        # One text per word is enough for overlap, however large the training data is.
+        text_by_stem = {stem: text for text in known for stem in find_stems(text)}
+        if not text_by_stem:
+            return {}
+    queries = [query for record in records for query in _build_queries(record, retriever, text_by_stem)]
+    verdicts = iter(check_with_progress(judge, queries))
+    unsupported: dict[str, Sequence[Sequence[str]]] = {}
+    for record in records:
+        unsupported[record.id] = [list(verdict.unsupported) for verdict in islice(verdicts, len(record.responses))]
+    return unsupported
+
+
+def _build_queries(
+    record: Example, retriever: Retriever | None, text_by_stem: Mapping[str, str]
+) -> Iterator[GroundednessQuery]:
+    question = record.question
+    fallback = retriever.not_known(question) if retriever else ""
+    has_context = prompt_has_retrieved_context(record.prompt)
+    for response in record.responses:
+        answer = response.meta.get(GROUNDEDNESS_KEY, {}).get("first_answer", response.text)
+        if has_context:
+            passages = find_context_passages(record)
+        elif retriever:
+            passages = [str(passage) for passage in retriever.about(f"{question} {answer}")]
+        else:
+            known_stems = sorted(find_stems(answer) & text_by_stem.keys())
+            passages = [join_prompt_turns(record), *(text_by_stem[stem] for stem in known_stems)]
+        yield GroundednessQuery(question, answer, passages, fallback)
+
+
+def check_with_progress(judge: GroundednessJudge, queries: Sequence[GroundednessQuery]) -> list[GroundednessVerdict]:
+    """Check many answers with a progress bar, and say if the weaker check was used."""
+    verdicts: list[GroundednessVerdict] = []
+    with meter(progress_console(), t("answers checked"), len(queries)) as progress:
+        for start in range(0, len(queries), _ANSWERS_PER_BATCH):
+            verdicts += judge.check_all(queries[start : start + _ANSWERS_PER_BATCH])
+            progress.at(len(verdicts))
+    print_notices(judge.notices)
+    return verdicts
+
+
+def print_notices(notices: Iterable[str]) -> None:
+    """Print each notice once per process."""
+    for notice in notices:
+        _print_once(notice)
+
+
+@cache
+def _print_once(notice: str) -> None:
+    progress_console().print(notice, style="yellow", soft_wrap=True, markup=False)
 
 
 def collect_trusted_texts(example: Example) -> list[str]:
@@ -118,12 +149,7 @@ def summarize_hallucinations(found: Iterable[Sequence[Sequence[str]]], models: S
         count = sum(bool(answers[side]) for answers in found)
         counts.append(t("{model} in {n} of {all}", model=model, n=count, all=len(found)))
     each = t(", ").join(counts)
-    frequent = Counter(claim.casefold() for answers in found for claim in answers[-1]).most_common(MAX_CLAIMS_LISTED)
-    named = ""
-    if frequent:
-        named = t(" (most often: {words})", words=t(", ").join(claim for claim, _ in frequent))
-    return t(
-        "Answers with numbers, names or promises that stand nowhere in your data: {each}{named}.",
-        each=each,
-        named=named,
-    )
+    frequent = Counter(claim for answers in found for claim in answers[-1]).most_common(MAX_CLAIMS_LISTED)
+    summary = t("Answers with claims that your data does not support: {each}.", each=each)
+    examples = [f'\n  "{shorten(claim, 100, placeholder="...")}"' for claim, _ in frequent]
+    return summary + "".join(examples)

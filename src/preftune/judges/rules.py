@@ -19,7 +19,7 @@ from preftune.errors import UserError
 from preftune.judges.answers import final_answer
 from preftune.judges.completion import strip_reasoning
 from preftune.judges.functions import DIALOGUE, TrlRewardFunction, is_trl_reward_function
-from preftune.judges.hallucination import ClaimChecker, collect_trusted_texts, load_claim_checker
+from preftune.judges.groundedness.reward import GroundedAnswerReward, GroundednessReward, HallucinationPenalty
 from preftune.judges.programs import passes_tests
 from preftune.language import t
 from preftune.runs.custom_code import hash_custom_code, load_custom_object
@@ -56,11 +56,25 @@ def json_object(example: Example, response: Response) -> float:
         return 0.0
 
 
-def invents(example: Example, response: Response, *, documents: str | None = None) -> float:
-    """Penalise hallucination: -1 per number, name or promise in neither the record nor the `documents` folder."""
-    known = load_claim_checker(Path(documents)) if documents else ClaimChecker(())
-    record = "\n".join(collect_trusted_texts(replace(example, responses=())))
-    return -float(len(known.invented(record, response.text)))
+def groundedness(
+    example: Example, response: Response, *, documents: str | None = None, model: str | None = None
+) -> float | None:
+    """Return how well the retrieved passages support the response, from 0 to 1. An abstention gets 1."""
+    return GroundednessReward(documents, model)([replace(example, responses=(response,))])[0][0]
+
+
+def grounded_answer(
+    example: Example, response: Response, *, documents: str | None = None, model: str | None = None
+) -> float | None:
+    """Return up to 1 for a grounded answer to the question, 0 for an abstention, and down to -1 for a hallucination."""
+    return GroundedAnswerReward(documents, model)([replace(example, responses=(response,))])[0][0]
+
+
+def invents(
+    example: Example, response: Response, *, documents: str | None = None, model: str | None = None
+) -> float | None:
+    """Penalise hallucination: -1 per sentence that neither the record nor the `documents` folder supports."""
+    return HallucinationPenalty(documents, model)([replace(example, responses=(response,))])[0][0]
 
 
 def environment(example: Example, response: Response) -> float | None:
@@ -74,9 +88,27 @@ def none(example: Example, response: Response) -> float:
     return 0.0
 
 
-_BUILT_IN = (final_answer, length, matches, finished, json_object, invents, passes_tests, environment, none)
+_BUILT_IN = (
+    final_answer,
+    length,
+    matches,
+    finished,
+    json_object,
+    groundedness,
+    grounded_answer,
+    invents,
+    passes_tests,
+    environment,
+    none,
+)
 RULES: Mapping[str, Rule] = {rule.__name__: rule for rule in _BUILT_IN}
 """The built-in rules by name."""
+_BATCHED_RULES = {
+    "groundedness": GroundednessReward,
+    "grounded_answer": GroundedAnswerReward,
+    "invents": HallucinationPenalty,
+}
+"""Rules that run a model, as judges that score many responses at once."""
 
 
 def is_rule(word: str) -> bool:
@@ -112,6 +144,8 @@ def bind_rule(word: str, options: Mapping[str, Any]) -> BoundRule:
             "it gets the judge's `options` by name."
         )
         raise UserError(what, where=word, fix=fix) from None
+    if word in _BATCHED_RULES:
+        return BoundRule(_BATCHED_RULES[word](**options), hash_custom_code(rule, word))
     return BoundRule(partial(_score_each_response, partial(rule, **options), word), hash_custom_code(rule, word))
 
 
