@@ -50,11 +50,12 @@ def test_each_line_is_answered_and_an_empty_line_forgets(
 def test_with_facts_it_says_what_they_say_and_names_the_document(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def fake(model, tokenizer, turns, sampling, seed, write):
+    def fake(model, tokenizer, turns, sampling, seed, write, number):
         write("Yes")
         assert "30 days" in turns[0].content
+        assert (sampling.temperature == 0.7) == (number > 0)
         return ChatReply(
-            "Yes, within 30 days." if "boots" in turns[-1].content else "Of course!",
+            "Yes, within 30 days." if "boots" in turns[-1].content and number == 1 else "Of course!",
             cut=False,
             prompt_tokens=1,
             tokens=1,

@@ -53,6 +53,9 @@ def facts(tmp_path: Path) -> Retriever:
     [
         ("Hi", "Hello! How can I help you?", []),
         ("Thanks", "You're welcome!", []),
+        ("Thanks", "No problem! Feel free to ask.", []),
+        ("Can I bring a dog?", "Of course!", ["You can bring a dog."]),
+        ("When?", "Any day is fine.", ["When? Any day is fine."]),
         ("Parking?", f"I don't know. {FALLBACK}", []),
         ("Parking?", "I don't know, but parking is free.", ["I don't know, but parking is free."]),
         ("parking", "Free.", ["parking Free."]),

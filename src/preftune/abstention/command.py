@@ -57,8 +57,6 @@ def know(
     from preftune.api.errors import translate_errors
     from preftune.data.held_out import describe_contamination, find_unseen_records
     from preftune.data.retrieval import open_retriever
-    from preftune.judges.groundedness import open_groundedness_judge
-    from preftune.judges.hallucination import check_with_progress
     from preftune.utils.durable import write_atomically
 
     with translate_errors():
@@ -97,8 +95,7 @@ def know(
                 key = formats.prompt_key(example)
                 if key in responses:
                     probes.append(QuestionProbe(replace(example, responses=responses[key]), retriever))
-            if retriever:  # in shared batches; the probes then find the scores in the judge's cache
-                check_with_progress(open_groundedness_judge(), [query for one in probes for query in one.queries])
+            knowledge.check_groundedness(probes)
             return probes
 
         recalled = {name: probe(model_location, name) for model_location, name in zip(models, names, strict=True)}

@@ -28,6 +28,7 @@ from preftune.judges.answers import cluster_equal_answers, is_correct_answer, is
 from preftune.judges.answers.words import find_content_words
 from preftune.judges.completion import strip_reasoning
 from preftune.judges.groundedness import GroundednessQuery, find_context_passages, open_groundedness_judge
+from preftune.judges.hallucination import check_with_progress
 from preftune.language import t
 from preftune.statistics import expected_calibration_error
 from preftune.text import is_chinese
@@ -225,6 +226,13 @@ class QuestionProbe:
             for rank, answer in enumerate(answers)
         )
         return replace(self.example, responses=scored, comparisons=(), id="")
+
+
+def check_groundedness(probes: Sequence[QuestionProbe]) -> None:
+    """Check all samples in shared batches, with progress. The probes then find the scores in the judge's cache."""
+    queries = [query for probe in probes if probe.facts for query in probe.queries]
+    if queries:
+        check_with_progress(open_groundedness_judge(), queries)
 
 
 def build_abstention_data(recalled: Sequence[QuestionProbe]) -> list[Example]:

@@ -17,20 +17,25 @@ _SENTENCE_BOUNDARY = re.compile(
 )
 _MARKUP = re.compile(r"^\s*(?:[-*•#]+|\d+[.)])\s+|\*\*|`", re.MULTILINE)
 _POLARITY = re.compile(
-    r"(?:(?P<yes>yes|sure|of course|ja|oui|sí|是的|可以)|no|unfortunately not|nein|non|不是|不行|不可以)"
-    r"\s*(?:[,.!，。！]\s*|$)",
+    r"(?:(?P<yes>yes|sure|of course|certainly|absolutely|no problem|ja|oui|sí|是的|可以)"
+    r"|no|unfortunately not|nein|non|不是|不行|不可以)\s*(?:[,.!，。！]\s*|$)",
     re.IGNORECASE,
 )
 _INVERTED_QUESTION = re.compile(r"(can|could|may|must|do|does|is|are|will) (I|we|you|it|there) (.+)\?", re.IGNORECASE)
 _OTHER_SPEAKER = {"i": "you", "we": "you", "you": "we"}
-_COURTESY_WORDS = frozenset(
+_COURTESIES = frozenset(
     find_content_words(
-        "hello hi hey dear good morning afternoon evening day bye goodbye thank you're welcome glad happy great nice "
-        "fine very much sorry help helpful assist question asking any anything else more other further if feel free "
-        "ask need I'm I'll I'd today enjoy problem pleasure certainly course and or doing "
-        "hallo guten tag morgen danke vielen dank gern gerne bitte bonjour merci hola gracias 你好 谢谢 不客气 再见"
+        "hello hi hey good bye goodbye thank welcome glad happy sorry help assist question ask enjoy pleasure "
+        "hallo guten danke dank gern gerne bonjour merci hola gracias 好 谢 客气 再见"
     )
 )
+_COURTESY_WORDS = _COURTESIES.union(
+    find_content_words(
+        "dear morning afternoon evening day today great nice fine very much helpful asking any anything else more "
+        "other further if need I'm I'll I'd and or doing tag morgen vielen bitte 不"
+    )
+)
+"""A courtesy has one of `_COURTESIES`, and no other words than these."""
 
 
 @dataclass(frozen=True)
@@ -52,11 +57,8 @@ def split_sentences(text: str) -> list[str]:
 
 def is_courtesy(text: str) -> bool:
     """Return whether a text is only a greeting, thanks or an offer of help."""
-    words = set(find_content_words(text))
-    if not words:
-        return text.rstrip().endswith(("?", "？"))  # "How are you?"
-    # "Free" and "a day" are answers.
-    return words <= _COURTESY_WORDS and not words <= {"free", "day", "today", "morning", "afternoon", "evening"}
+    words = set(find_content_words(text.casefold().replace("feel free", "")))
+    return words <= _COURTESY_WORDS and not words.isdisjoint(_COURTESIES)
 
 
 def is_abstention(sentence: str, fallback: str = "") -> bool:
@@ -81,6 +83,8 @@ def extract_claims(answer: str, question: str = "", fallback: str = "") -> list[
             continue
         if not is_abstention(sentence, fallback) and not is_courtesy(sentence):
             statements.append(sentence)
+    if is_courtesy(question):  # "No problem!" then answers nothing
+        question = ""
     claims = []
     for sentence in dict.fromkeys(statements):
         claims += _build_claims(sentence, question, statements)

@@ -20,7 +20,8 @@ MAX_UNMATCHED_WORDS = 250
 _QUESTION_WEIGHT = 0.3
 """Weight of the question's words in the choice of evidence, relative to the claim's."""
 _STEM_LENGTH = 5
-_DURATIONS = {"time", "workdays"}
+_DAYS = {"time", "workdays"}
+_DURATIONS = {*_DAYS, "months"}
 
 
 @dataclass(frozen=True)
@@ -49,6 +50,12 @@ class Line:
 def find_stems(text: str) -> frozenset[str]:
     """Return the content words of a text, truncated so that inflected forms match."""
     return frozenset(word if word[0].isdigit() else word[:_STEM_LENGTH] for word in find_content_words(text))
+
+
+def _find_header_stems(text: str) -> frozenset[str]:
+    """Like `find_stems`, plus the words of durations, so that "for a week" names the column "Week"."""
+    durations = [text[found.start : found.end] for found in find_quantities(text) if found.unit in _DURATIONS]
+    return find_stems(text).union(*(find_stems(duration.split()[-1]) for duration in durations))
 
 
 @lru_cache(maxsize=4096)
@@ -87,10 +94,10 @@ def _parse_cells(row: str) -> tuple[Cell, ...]:
     numeric = []
     for column, _, value in parts[1:]:
         if quantities := tuple(quantity for quantity in find_quantities(value) if quantity.in_digits):
-            numeric.append((quantities, find_stems(column)))
+            numeric.append((quantities, _find_header_stems(column)))
         else:
             labels.append(value)
-    row_stems = find_stems("\n".join(labels))
+    row_stems = _find_header_stems("\n".join(labels))
     return tuple(Cell(quantities, column, row_stems, find_stems(labels[0])) for quantities, column in numeric)
 
 
@@ -175,7 +182,7 @@ class Evidence:
             for cell in line.cells
             if not any(_contains(cell.quantities, other) for other in stated)
         ]
-        texts = (find_stems(claim), find_stems(question))
+        texts = (_find_header_stems(claim), _find_header_stems(question))
         return all(any(_fits_better(rival, holder, texts) for rival in unstated) for holder in holders)
 
 
@@ -204,7 +211,7 @@ def _contains(quantities: Sequence[Quantity], wanted: Quantity) -> bool:
 
 
 def _are_equivalent(one: Quantity, other: Quantity) -> bool:
-    if {one.unit, other.unit} == _DURATIONS:  # "two days" for "two working days"
+    if {one.unit, other.unit} == _DAYS:  # "two days" for "two working days"
         return one.value == other.value
     if {one.unit, other.unit} == {"clock", ""} and one.size == other.size:  # "5 pm" for "from 9 to 17"
         return True
