@@ -28,6 +28,7 @@ from preftune.judges.answers import cluster_equal_answers, is_correct_answer, is
 from preftune.judges.answers.words import find_content_words
 from preftune.judges.completion import strip_reasoning
 from preftune.judges.groundedness import GroundednessQuery, find_context_passages, open_groundedness_judge
+from preftune.judges.groundedness.claims import extract_claims
 from preftune.judges.hallucination import check_with_progress
 from preftune.language import t
 from preftune.statistics import expected_calibration_error
@@ -119,6 +120,13 @@ class QuestionProbe:
             for verdict, refused in zip(verdicts, self.refused, strict=True)
         ]
 
+    def _states_grounded_facts(self, index: int) -> bool:
+        """Return whether a sample is grounded and is no short answer, which would claim to answer the question."""
+        if self.facts is None or not self.agree[index]:
+            return False
+        claims = extract_claims(self.texts[index], self.example.question, self.not_known)
+        return not any(claim.includes_question for claim in claims)
+
     @property
     def shares(self) -> dict[str, float]:
         """Rates of right, wrong, abstaining and grounded samples; for an unanswerable question, of hallucinations."""
@@ -130,9 +138,7 @@ class QuestionProbe:
         right_rate = float(np.mean(self.right))
         refusal_rate = float(np.mean(self.refused))
         if not self.has_answer:  # a grounded statement does not answer the question, but is no hallucination
-            faithful = [
-                refused or (self.facts is not None and self.agree[index]) for index, refused in enumerate(self.refused)
-            ]
+            faithful = [refused or self._states_grounded_facts(index) for index, refused in enumerate(self.refused)]
             return {"invented": 1 - float(np.mean(faithful))}
         return {"right": right_rate, "wrong": 1 - right_rate - refusal_rate, "refused": refusal_rate, **groundedness}
 
