@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -54,6 +55,21 @@ def test_who_leaves_during_an_answer_blocks_nobody(model: LocalModel, monkeypatc
     whole = [one.text for one in model.replies(HELLO, 0.0)][-1]
     next(iter(model.replies(HELLO, 0.0)))
     assert [one.text for one in model.replies(HELLO, 0.0)][-1] == whole
+
+
+@pytest.mark.long
+def test_an_endless_answer_blocks_no_other_and_all_are_as_they_are_alone(model: LocalModel) -> None:
+    def answer(seed: int) -> str:
+        return [*model.answers(HELLO, seed=seed, max_new_tokens=20)][-1].text
+
+    alone = [answer(seed) for seed in range(6)]
+    endless = model.answers(HELLO, seed=0, temperature=0.0)
+    next(endless)
+    with ThreadPoolExecutor(6) as pool:
+        assert [*pool.map(answer, range(6))] == alone
+    assert len(set(alone)) > 1
+    [listener] = LocalModel._get_process()._listeners.values()
+    assert not any("cut" in listener.get() for _ in range(listener.qsize())), "it is still being written"
 
 
 @pytest.mark.long

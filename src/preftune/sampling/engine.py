@@ -52,6 +52,32 @@ def choose_cache_bytes(gigabytes: float, device: torch.device) -> int:
     return max(size, get_memory_info(device)[0] // 3)
 
 
+def count_cache_tokens(model: LanguageModel, cache_bytes: int) -> int:
+    """Return the number of tokens whose keys and values fit in `cache_bytes`."""
+    config = model.hf.config.get_text_config()
+    kv_heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
+    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
+    item_size = 2 if model.backbone.compute == torch.bfloat16 else 4
+    bytes_per_token: int = 2 * config.num_hidden_layers * kv_heads * head_dim * item_size
+    return max(1, cache_bytes // bytes_per_token)
+
+
+class InferenceHead:
+    """The language modelling head, with its weight cast once."""
+
+    def __init__(self, model: LanguageModel) -> None:
+        weight, self._options = get_language_head(model.backbone)
+        self.vocab_size = len(weight)
+        self._linear = make_linear_fn(weight, None, self._options["compute"])
+
+    def __call__(self, states: Tensor) -> Tensor:
+        """Map [B, D] hidden states to [B, V] logits."""
+        logits = apply_bias_and_softcap(self._linear(states), self._options["bias"], self._options["softcap"])
+        if self._options["scale"] == 1:
+            return logits
+        return logits.float() * self._options["scale"]
+
+
 @dataclass
 class LocalEngine:
     """Samples responses from `model`. `turn_ends` are the end-of-turn token ids; stop strings need `decode`."""
@@ -83,15 +109,8 @@ class LocalEngine:
         True, unfinished responses are dropped. Raises UserError for a prompt that is empty or fills the context window.
         """
         requested = resolve_response_indices(prompts, n)
-        self._validate_prompts(prompts, requested)
-        prompt_images = [images for images in map(get_prompt_images, prompts) if images is not None]
-        verify_image_packing(self.model.backbone, prompt_images)
-        image_tokens = prompt_images[0].reader.token_ids if prompt_images else ()
-        self._ends = self.turn_ends | {int(token) for token in image_tokens}
-        if sampling.stop and self.decode is None:
-            raise ValueError("stop texts need a `decode`")
-        self.stop = sampling.stop
-        self._change = load_logits_processor(sampling)
+        self.validate_prompts(prompts, requested)
+        self.prepare(prompts, sampling)
         # Sequences that may exceed `limit` use other RoPE frequencies, so they are generated separately.
         limit = self.model.backbone.same_rope_up_to or 0
         is_long = [0 < limit < len(prompt) + self.get_token_budget(prompt, sampling) for prompt in prompts]
@@ -100,6 +119,17 @@ class LocalEngine:
             length = limit + 1 if long_pass else limit
             with use_rope_for_length(self.model.hf, max(1, length)):
                 yield from self._generate_with_fixed_rope(prompts, part, sampling, seed, should_stop)
+
+    def prepare(self, prompts: PromptIds, sampling: SamplingParams) -> None:
+        """Set the stop conditions and the logits processor for responses to these prompts."""
+        prompt_images = [images for images in map(get_prompt_images, prompts) if images is not None]
+        verify_image_packing(self.model.backbone, prompt_images)
+        image_tokens = prompt_images[0].reader.token_ids if prompt_images else ()
+        self._ends = self.turn_ends | {int(token) for token in image_tokens}
+        if sampling.stop and self.decode is None:
+            raise ValueError("stop texts need a `decode`")
+        self.stop = sampling.stop
+        self._change = load_logits_processor(sampling)
 
     def _generate_with_fixed_rope(
         self,
@@ -127,7 +157,8 @@ class LocalEngine:
         """The model's context window in tokens (prompt plus response); None if its config has none."""
         return getattr(self.model.hf.config.get_text_config(), "max_position_embeddings", None)
 
-    def _validate_prompts(self, prompts: Sequence[Sequence[int]], requested: Sequence[Sequence[int]]) -> None:
+    def validate_prompts(self, prompts: Sequence[Sequence[int]], requested: Sequence[Sequence[int]]) -> None:
+        """Raise UserError if a prompt with requested responses is empty or fills the context window."""
         for i, prompt in enumerate(prompts):
             if requested[i] and not len(prompt):
                 raise UserError("the prompt is empty", where=t("prompt {number}", i + 1))
@@ -204,16 +235,9 @@ class _BatchScheduler:
         self.sampling = sampling
         self.seed = seed
         self.device = engine.model.backbone.device
-        config = engine.model.hf.config.get_text_config()
-        kv_heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
-        head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-        item_size = 2 if engine.model.backbone.compute == torch.bfloat16 else 4
-        bytes_per_token = 2 * config.num_hidden_layers * kv_heads * head_dim * item_size
-        self.capacity = max(1, engine.cache_bytes // bytes_per_token)
-        self.cache = KVCache(config.num_hidden_layers)
-        weight, self.head = get_language_head(engine.model.backbone)
-        self.vocab_size = len(weight)
-        self.lm_head = make_linear_fn(weight, None, self.head["compute"])
+        self.capacity = count_cache_tokens(engine.model, engine.cache_bytes)
+        self.cache = KVCache(engine.model.hf.config.get_text_config().num_hidden_layers)
+        self.head = InferenceHead(engine.model)
         self.rows: list[RunningSequence] = []
         self.slot_prompts: list[int] = []  # index of the prompt in each cache slot
         self.position_offsets: dict[int, int] = {}  # by prompt with images: its next position minus its length
@@ -289,7 +313,7 @@ class _BatchScheduler:
                 for number in self.requested[i]
             ]
         if self.sampling.repetition_penalty != 1:
-            seen = torch.zeros((len(batch), self.vocab_size), dtype=torch.bool, device=self.device)
+            seen = torch.zeros((len(batch), self.head.vocab_size), dtype=torch.bool, device=self.device)
             for row, prompt in enumerate(prompts):
                 seen[row, torch.tensor(prompt, device=self.device)] = True
             seen = seen.repeat_interleave(repeats, 0)
@@ -320,17 +344,14 @@ class _BatchScheduler:
 
     def _logits(self) -> Tensor:
         """Return the [B, V] logits of every row's next token."""
-        products = self.lm_head(self.states)
-        if len(products) < len(self.rows):
-            products = products[self.state_index]
-        logits = apply_bias_and_softcap(products, self.head["bias"], self.head["softcap"])
-        if self.head["scale"] == 1:
-            return logits
-        return logits.float() * self.head["scale"]
+        logits = self.head(self.states)
+        if len(logits) < len(self.rows):
+            return logits[self.state_index]
+        return logits
 
     def _sample_next_tokens(self) -> list[Sample]:
         """Sample the next token of every row, then remove and return the finished responses."""
-        uniform = _next_uniforms(self.rows, self.device)
+        uniform = get_next_uniforms(self.rows, self.device)
         processor = self.engine.bind_logits_processor(self.rows)
         tokens, logp, sampling_logp = sample_tokens(self._logits(), uniform, self.sampling, self.seen, processor)
         if self.seen is not None:
@@ -382,7 +403,7 @@ def _extend(old: Tensor, new: Tensor) -> Tensor:
     return torch.cat([old.to(new), new])
 
 
-def _next_uniforms(rows: Sequence[RunningSequence], device: torch.device) -> Tensor:
+def get_next_uniforms(rows: Sequence[RunningSequence], device: torch.device) -> Tensor:
     """Return the [B] float64 uniform numbers for the rows' next tokens."""
     return torch.tensor([row.uniform[len(row.ids)] for row in rows], dtype=torch.float64, device=float64_device(device))
 
@@ -519,7 +540,7 @@ class _SamplingProcessor(LogitsProcessor):
         chosen = input_ids.new_zeros(len(self.rows))
         if live:
             rows = [self.rows[index] for index in live]
-            uniform = _next_uniforms(rows, scores.device)
+            uniform = get_next_uniforms(rows, scores.device)
             seen = None
             if self.sampling.repetition_penalty != 1:
                 seen = torch.zeros_like(scores[live], dtype=torch.bool).scatter_(1, input_ids[live], True)

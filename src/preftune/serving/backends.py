@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import json
 import subprocess
-import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from queue import SimpleQueue
 from typing import Any, ClassVar, Protocol, TypeVar
 
 import numpy as np
@@ -22,6 +18,7 @@ from preftune.judges.client import ChatClient, parse_endpoint_url
 from preftune.judges.completion import CUT, REFUSED, Reply, strip_reasoning
 from preftune.judges.groundedness import replace_if_ungrounded
 from preftune.language import t
+from preftune.serving.process import InferenceProcess
 
 AnyReply = TypeVar("AnyReply", bound=Reply)
 Turns = Sequence[Mapping[str, str]]
@@ -37,6 +34,10 @@ REMOTE_REQUEST_SETTINGS: dict[str, Any] = {
     "patience": 20.0,
 }
 """Client settings for remote models. Timeouts are short, because a user is waiting."""
+
+
+class BackendFailed(UserError):
+    """The model failed through no fault of the request."""
 
 
 @dataclass(frozen=True)
@@ -137,26 +138,27 @@ class RemoteModel:
 
 
 class LocalModel:
-    """A model on this machine.
+    """A model on this machine, which any number of threads may use at once.
 
-    One subprocess hosts all local models. It starts with the first request and exits when idle. It generates one answer
-    at a time, since all models share the processor.
+    One subprocess hosts all local models, and batches up to `max_batch_size` concurrent requests to each. It starts
+    with the first request and exits when idle.
     """
 
-    _turn = threading.Lock()
     _starting = threading.Lock()
-    _process: ClassVar[subprocess.Popen[str] | None] = None
+    _process: ClassVar[InferenceProcess | None] = None
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, max_batch_size: int | None = None) -> None:
         self.name = name
+        self._request = {"model": name, "max_batch_size": max_batch_size}
 
     def wake(self) -> None:
-        """Load the model ahead of an expected request."""
-        if self._turn.acquire(timeout=0.2):  # a line sent during generation would cancel it
-            try:
-                self._send_request({})
-            finally:
-                self._turn.release()
+        """Begin to load the model ahead of an expected request."""
+        self._get_process().send(self._request)
+
+    def load(self) -> None:
+        """Load the model, and wait for it. Raises UserError if it cannot be loaded."""
+        for _ in self._exchange({}):
+            pass
 
     def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
         """See `ChatBackend`."""
@@ -166,89 +168,50 @@ class LocalModel:
     def answers(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
         """Yield growing prefixes of the answer, or of the continuation if `prompt` is a string.
 
-        See `preftune.sampling.chat` for the sampling settings.
+        See `preftune.sampling.worker` for the sampling settings.
         """
         return (update for update in self._stream(prompt, **sampling) if not isinstance(update, Waiting))
 
     def _stream(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
         is_raw_text = isinstance(prompt, str)
         request = {"prompt": prompt if isinstance(prompt, str) else [dict(turn) for turn in prompt], **sampling}
-        lines: SimpleQueue[dict[str, Any] | None] = SimpleQueue()
-        # A separate thread reads the subprocess's output, because the consumer may abandon this generator.
-        abandoned = threading.Event()
-        threading.Thread(target=self._run_request, args=(request, lines.put, abandoned), daemon=True).start()
-        try:
-            while (line := lines.get()) is not None:
+        yield Waiting("", doing="start")
+        for line in self._exchange(request):
+            if "waiting" in line:
+                yield Waiting("", doing=line["waiting"])
+                continue
+            text = line["text"] if is_raw_text else strip_reasoning(line["text"])
+            yield CountedReply(
+                text, CUT if line.get("cut") else "", line.get("prompt_tokens", 0), line.get("tokens", 0)
+            )
+
+    def _exchange(self, request: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+        """Yield the lines of the process's reply. Raises UserError if it fails."""
+        while True:
+            worker = self._get_process()
+            line = None
+            for line in worker.stream({**self._request, **request}):
                 if "error" in line:
                     raise UserError(line["error"])
-                if "waiting" in line:
-                    yield Waiting("", doing=line["waiting"])
-                    continue
-                text = line["text"] if is_raw_text else strip_reasoning(line["text"])
-                yield CountedReply(
-                    text, CUT if line.get("cut") else "", line.get("prompt_tokens", 0), line.get("tokens", 0)
+                yield line
+            if line is not None and "cut" in line:
+                return
+            # Send again if the process had just exited because it was idle.
+            if line is not None or worker.process.wait() != 0:
+                raise BackendFailed(
+                    "the model's process has ended; most likely the memory ran out",
+                    where=self.name,
+                    fix="Choose a smaller model.",
                 )
-                if "cut" in line:
-                    return
-        finally:
-            abandoned.set()
-        raise UserError(
-            "the model's process has ended; most likely the memory ran out",
-            where=self.name,
-            fix="Choose a smaller model.",
-        )
-
-    def _run_request(
-        self, request: Mapping[str, Any], put: Callable[[dict[str, Any] | None], None], abandoned: threading.Event
-    ) -> None:
-        if self._turn.locked():
-            put({"waiting": "turn"})
-        with self._turn, suppress(OSError, ValueError):
-            put({"waiting": "start"})
-            should_send = True
-            while should_send and not abandoned.is_set():
-                # Send again if the process had just exited because it was idle.
-                should_send = self._forward_output(self._send_request(request), put, abandoned)
-        put(None)
-
-    def _forward_output(
-        self, process: subprocess.Popen[str], put: Callable[[dict[str, Any] | None], None], abandoned: threading.Event
-    ) -> bool:
-        """Forward the process's output to `put`, and cancel generation if the request is abandoned.
-
-        Returns whether the process exited normally before it read the request.
-        """
-        assert process.stdout is not None and process.stdin is not None
-        has_output = False
-        cancelled = False
-        for text in process.stdout:
-            has_output = True
-            line = json.loads(text)
-            put(line)
-            if line.keys() & {"cut", "error"}:
-                return False
-            if abandoned.is_set() and not cancelled:
-                cancelled = True
-                process.stdin.write("\n")
-                process.stdin.flush()
-        return process.wait() == 0 and not has_output
-
-    def _send_request(self, request: Mapping[str, Any]) -> subprocess.Popen[str]:
-        """Send a request to the process, starting it if necessary. An empty request only loads the model."""
-        process = self.start()
-        assert process.stdin is not None
-        with suppress(BrokenPipeError):
-            process.stdin.write(json.dumps({"model": self.name, **request}) + "\n")
-            process.stdin.flush()
-        return process
 
     @classmethod
     def start(cls) -> subprocess.Popen[str]:
         """Return the subprocess, starting it if necessary. Calling this early lets it import its libraries ahead."""
-        with cls._starting:
-            if cls._process is None or cls._process.poll() is not None:
-                command = [sys.executable, "-P", "-m", "preftune.sampling.chat"]
-                cls._process = subprocess.Popen(
-                    command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8"
-                )
-            return cls._process
+        return cls._get_process().process
+
+    @staticmethod
+    def _get_process() -> InferenceProcess:
+        with LocalModel._starting:
+            if LocalModel._process is None or not LocalModel._process.is_running:
+                LocalModel._process = InferenceProcess()
+            return LocalModel._process
