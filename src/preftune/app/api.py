@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from fastapi import APIRouter, Depends, HTTPException, Query, Request
 from fastapi.exceptions import RequestValidationError
@@ -22,12 +23,17 @@ from preftune.errors import UserError
 from preftune.feedback import people
 from preftune.feedback.annotation_rows import iter_annotations_after
 from preftune.feedback.documents import add_context_to_item
+from preftune.feedback.exchanges import MAX_ID_LENGTH, Exchange, UnknownExchangeError, record_exchange, record_feedback
 from preftune.feedback.export import Aggregate, build_training_records, serialize_records
 from preftune.feedback.images import load_image
 from preftune.feedback.people import Person
 from preftune.feedback.person_tasks import get_task_names
 from preftune.feedback.progress import get_task_progress
+from preftune.feedback.retention import delete_end_user
 from preftune.feedback.tasks import examples_to_items, extend_task, group_for_comparison
+
+if TYPE_CHECKING:
+    from preftune.data.formats.files import DataSource, SourceRow
 
 router = APIRouter(prefix=API_PREFIX.rstrip("/"))
 MAX_JUDGEMENTS_PER_RESPONSE = 10_000
@@ -64,6 +70,82 @@ class NewTask(BaseModel):
     overlap: int | None = Field(None, ge=1, le=1000)
     options: dict[str, Any] = {}
     guideline: str | None = None
+
+
+Identifier = Annotated[str, Field(min_length=1, max_length=MAX_ID_LENGTH)]
+
+
+class Turn(BaseModel):
+    """A message in OpenAI's format."""
+
+    model_config = ConfigDict(extra="allow")
+
+    role: Literal["system", "developer", "user", "assistant", "tool"]
+    content: str | list[dict[str, Any]] | None = None
+
+
+class NewExchange(BaseModel):
+    """The request body that logs an answer of an assistant that runs elsewhere."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    id: Identifier
+    messages: list[Turn] = Field(min_length=1)
+    answer: str
+    model: Identifier
+    user: Identifier | None = None
+    regenerates: Identifier | None = None
+    finished: bool = True
+    unanswered: bool = False
+
+
+class NewFeedback(BaseModel):
+    """The request body with an end user's feedback on a logged answer."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    id: Identifier
+    rating: Literal[1, 0, -1, "up", "down"] | None = None
+    comment: str | None = None
+    correction: str | None = None
+    user: Identifier | None = None
+
+
+@router.post("/exchanges")
+def log_exchange(request: Request, program: ApiUser, body: NewExchange) -> JSONResponse:
+    """Log a prompt and its answer under a completion id. Sending the id again changes nothing."""
+    turns = [turn.model_dump(include={"role", "content", "tool_calls"}) for turn in body.messages]
+    details = body.model_dump(include={"regenerates", "finished", "unanswered"})
+    exchange = Exchange(body.id, turns, body.answer, body.model, end_user=body.user, source="api", **details)
+    is_new = record_exchange(get_engine(request), exchange)
+    return JSONResponse({"added": is_new}, 201 if is_new else 200)
+
+
+@router.post("/feedback")
+def add_feedback(request: Request, program: ApiUser, body: NewFeedback) -> JSONResponse:
+    """Set the rating, comment or correction of a logged answer. Sending it again changes nothing."""
+    rating = {"up": 1, "down": -1}[body.rating] if isinstance(body.rating, str) else body.rating
+    texts = body.model_dump(include={"comment", "correction"})
+    try:
+        changed = record_feedback(get_engine(request), body.id, rating=rating, end_user=body.user, **texts)
+    except UnknownExchangeError as error:
+        return error_response(404, error.what, error.where, error.fix)
+    return JSONResponse({"changed": changed})
+
+
+@router.delete("/users/{user:path}")
+def delete_user_data(request: Request, program: ApiUser, user: str) -> JSONResponse:
+    """Delete an end user's conversations and feedback."""
+    deleted = delete_end_user(get_engine(request), user, program.id)
+    return JSONResponse({"deleted": deleted.exchanges, "models": list(deleted.models)})
+
+
+@router.post("/judgements")
+async def add_judgements(
+    request: Request, program: ApiUser, name: Annotated[str, Query(min_length=1, max_length=200)] = ITEM_SOURCE
+) -> JSONResponse:
+    """Import the votes in the body, in any format that `preftune feedback import` reads, into the task `name`."""
+    return await run_in_threadpool(_import_votes, get_engine(request), name, await request.body(), program)
 
 
 @router.get("/tasks")
@@ -176,29 +258,62 @@ def _require_task(request: Request, task_id: int) -> dict[str, Any]:
     raise HTTPException(404, "There is no such task.")
 
 
+@contextmanager
+def _save_body(body: bytes) -> Iterator[Path]:
+    """Write a request body to a temporary file. Errors about the file do not reveal paths on the server."""
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder) / f"body{SUFFIX_BY_FIRST_BYTE.get(body.lstrip()[:1], '.csv')}"
+        file.write_bytes(body)
+        try:
+            yield file
+        except UserError as problem:
+            what, where, fix = (text.replace(f"{folder}/", "") for text in (problem.what, problem.where, problem.fix))
+            raise UserError(what, where=where, fix=fix) from None
+
+
+def _load_body_rows(file: Path) -> tuple[DataSource, list[SourceRow], dict[str, str]]:
+    """Return a body's source, its rows, and the images that cannot be displayed. The others go to `ready` beside it."""
+    from preftune.data.formats.files import resolve_sources
+    from preftune.feedback import images
+
+    (source,) = resolve_sources(file)
+    # API clients send images as `data:` URLs, so no name resolves to a file.
+    rows, unseen = images.resolve_row_images(source.rows(), lambda name: None, file.with_name("ready"))
+    return source, rows, unseen
+
+
+def _import_votes(engine: Engine, name: str, body: bytes, program: Person) -> JSONResponse:
+    from preftune.feedback import images
+    from preftune.feedback.importers.chats import import_chat_export, read_chat_export
+    from preftune.feedback.importers.read import parse_annotation_rows
+    from preftune.feedback.imports import import_annotations
+
+    with _save_body(body) as file:
+        chats = read_chat_export([file])
+        if chats is not None:
+            result = import_chat_export(engine, chats, program.id)
+            counts = {"added": result.new, "updated": result.updated, "known": result.known}
+            return JSONResponse({**counts, "left_out": result.left_out}, 201)
+        _, rows, unseen = _load_body_rows(file)
+        imported = parse_annotation_rows({file.name: rows}, unseen=unseen)
+        images.store_images(engine, file.with_name("ready"))
+    new, known = import_annotations(engine, name, imported.judged, ITEM_SOURCE, program.id)
+    return JSONResponse({"added": new, "known": known, "left_out": imported.left_out}, 201)
+
+
 def _import_items(request: Request, task: dict[str, Any], body: bytes, program: Person) -> JSONResponse:
     from preftune.data import formats
-    from preftune.data.formats.files import resolve_sources
     from preftune.feedback import images
 
     engine = get_engine(request)
     facts = get_project_documents(request)
     read = formats.read_prompts if task["kind"] == "write" else formats.read
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / f"body{SUFFIX_BY_FIRST_BYTE.get(body.lstrip()[:1], '.csv')}"
-        file.write_bytes(body)
-        try:
-            (source,) = resolve_sources(file)
-            ready = Path(folder) / "ready"
-            # API clients send images as `data:` URLs, so no name resolves to a file.
-            rows, unseen = images.resolve_row_images(source.rows(), lambda name: None, ready)
-            data = images.drop_records_with_broken_images(
-                read(source._replace(rows=lambda: iter(rows)), images="named"), unseen
-            )
-            images.store_images(engine, ready)
-        except UserError as problem:  # do not reveal paths on the server
-            what, where, fix = (text.replace(f"{folder}/", "") for text in (problem.what, problem.where, problem.fix))
-            raise UserError(what, where=where, fix=fix) from None
+    with _save_body(body) as file:
+        source, rows, unseen = _load_body_rows(file)
+        data = images.drop_records_with_broken_images(
+            read(source._replace(rows=lambda: iter(rows)), images="named"), unseen
+        )
+        images.store_images(engine, file.with_name("ready"))
     new_items = (
         add_context_to_item(item, facts)
         for item in examples_to_items(group_for_comparison(data.examples, task["kind"]), task["kind"])
@@ -207,4 +322,7 @@ def _import_items(request: Request, task: dict[str, Any], body: bytes, program: 
     left_out = {formats.REASONS[reason].meaning: count for reason, count in data.dropped_by_reason().items()}
     if added.equal:
         left_out["all answers are equal"] = added.equal
+    thumbs = sum(len(example.responses) == 1 and example.responses[0].label is not None for example in data.examples)
+    if thumbs:
+        left_out["thumbs are votes: send them to POST /judgements"] = thumbs
     return JSONResponse({"added": added.new, "known": added.known, "left_out": left_out}, 201)

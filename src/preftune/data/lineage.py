@@ -13,6 +13,9 @@ from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.runs.manifest import RUN_FILE, RunManifest, read_manifest
 
+EXCHANGES_SUFFIX = ":exchanges"
+"""Under a project's id with this suffix, a run records the logged exchanges that it was trained on."""
+
 
 @dataclass(frozen=True, slots=True)
 class AffectedRun:
@@ -29,6 +32,9 @@ def collect_annotation_ids(examples: Iterable[Example]) -> dict[str, str]:
     for example in examples:
         if "project" in example.meta:
             by_project.setdefault(str(example.meta["project"]), set()).update(example.meta.get("judgements", ()))
+            if "exchanges" in example.meta:
+                key = f"{example.meta['project']}{EXCHANGES_SUFFIX}"
+                by_project.setdefault(key, set()).update(example.meta["exchanges"])
     return {project: format_id_ranges(ids) for project, ids in by_project.items()}
 
 

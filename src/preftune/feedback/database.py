@@ -26,6 +26,7 @@ from preftune.errors import UserError
 from preftune.feedback.schema import (
     SCHEMA_VERSION,
     events,
+    exchanges,
     guidelines,
     items,
     judgements,
@@ -121,12 +122,14 @@ def get_project_id(engine: Engine) -> str:
     return get_or_create_random_setting(engine, "id", 8)
 
 
-def get_change_marker(engine: Engine) -> tuple[int | None, ...]:
+def get_change_marker(engine: Engine) -> tuple[float | None, ...]:
     """Return a value that changes with every new vote, and with every change to which votes count."""
     newest = [func.max(table.c.id) for table in (judgements, events, guidelines)]
     removed = [
         func.count(items.c.removed),
         func.count(tasks.c.removed),
+        func.count(exchanges.c.updated),
+        func.max(exchanges.c.updated),
         func.sum(case((persons.c.disabled, 1), else_=0)),
     ]
     subqueries = [select(aggregate).scalar_subquery() for aggregate in (*newest, *removed)]
@@ -285,7 +288,8 @@ def _copy_without_images(engine: Engine, copy: sqlite3.Connection) -> None:
     copy.execute("ATTACH ? AS project", (str(engine.url.database),))
     copy.execute("BEGIN")
     parts = copy.execute(
-        "SELECT type, name, sql FROM project.sqlite_master WHERE sql IS NOT NULL ORDER BY type = 'index'"
+        "SELECT type, name, sql FROM project.sqlite_master "
+        "WHERE sql IS NOT NULL AND name != 'sqlite_sequence' ORDER BY type = 'index'"
     ).fetchall()
     for _, _, sql in parts:
         copy.execute(sql)

@@ -10,15 +10,18 @@ import random
 import time
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Literal
 
 from sqlalchemy import Connection, Engine, Row, func, insert, select, update
 
-from preftune.data.lineage import format_id_ranges, parse_id_ranges
+from preftune.data.lineage import EXCHANGES_SUFFIX, format_id_ranges, parse_id_ranges
 from preftune.errors import UserError
 from preftune.feedback.database import locked_transaction, log_event
-from preftune.feedback.schema import IS_SERVING, deployments, exchanges
+from preftune.feedback.schema import IS_SERVING, deployments, exchanges, settings
 from preftune.language import t
+from preftune.runs.directory import FINAL
+from preftune.runs.manifest import read_manifest
 
 ModelState = Literal["live", "candidate", "replaced", "rejected", "rolled_back"]
 
@@ -225,8 +228,16 @@ def _insert_model(connection: Connection, location: str, name: str, state: Model
         number += 1
         unique_name = f"{name}-{number}"
     row = {"name": unique_name, "location": location, "state": state, "share": 0.0, "created": time.time()}
-    row |= {"exchanges": "", "judgements": "", "details": {}, **values}
+    row |= {**_read_lineage(connection, location), "details": {}, **values}
     return _row_to_model(connection.execute(insert(deployments).values(row).returning(deployments)).one())
+
+
+def _read_lineage(connection: Connection, location: str) -> dict[str, str]:
+    """Return the feedback of this project that a run's model was trained on, as its `run.json` records it."""
+    manifest = read_manifest(Path(location).parent) if Path(location).name == FINAL else None
+    recorded = manifest.judgements if manifest else {}
+    project = connection.scalar(select(settings.c.value).where(settings.c.name == "id")) or ""
+    return {"exchanges": recorded.get(project + EXCHANGES_SUFFIX, ""), "judgements": recorded.get(project, "")}
 
 
 def _row_to_model(row: Row[Any]) -> DeployedModel:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Literal
 
-from sqlalchemy import Connection, Engine, Row, select, update
+from sqlalchemy import Connection, Engine, Row, or_, select, update
 
 from preftune.data.records import RETRIEVAL_KEY
 from preftune.errors import UserError
@@ -116,6 +116,15 @@ def get_exchange(engine: Engine, completion_id: str) -> Exchange | None:
     with engine.connect() as connection:
         row = connection.execute(select(exchanges).where(exchanges.c.completion_id == clean_id(completion_id))).first()
     return None if row is None else row_to_exchange(row)
+
+
+def list_exchanges_with_feedback(engine: Engine) -> list[Exchange]:
+    """Return the exchanges that have a rating, a comment or a correction and were not discarded, oldest first."""
+    parts = (exchanges.c.rating, exchanges.c.comment, exchanges.c.correction, exchanges.c.reviewed_answer)
+    has_feedback = or_(*(part.is_not(None) for part in parts))
+    query = select(exchanges).where(has_feedback, exchanges.c.review.is_distinct_from("discarded"))
+    with engine.connect() as connection:
+        return [row_to_exchange(row) for row in connection.execute(query.order_by(exchanges.c.id))]
 
 
 def record_feedback(

@@ -31,8 +31,10 @@ from preftune.errors import UserError
 from preftune.feedback import images
 from preftune.feedback.annotation_rows import ANNOTATION_JOIN, IS_COUNTED, Annotation, load_valid_annotations
 from preftune.feedback.database import open_existing_database, snapshot_database
+from preftune.feedback.exchange_records import THUMBS_KEY, build_exchange_records
+from preftune.feedback.exchanges import Exchange, list_exchanges_with_feedback
 from preftune.feedback.kinds import format_span, iter_pairwise_outcomes, split_steps
-from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX
+from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX, Item
 from preftune.feedback.schema import tasks
 from preftune.home import cache_home
 from preftune.language import t
@@ -52,7 +54,7 @@ EXPORT_OPTIONS = ("own_answers", "newest_guideline")
 LETTERS = "abcdefghi"
 LEADING_COLUMNS = ("annotator", "time", "seconds", "task", "choice", "better_model", "strength", "comment")
 """The first columns of a spreadsheet. Other labels and the annotated item follow."""
-_FORMULA_START = re.compile(r"""^[=+\-@\t\r\n＝＋－＠]""")
+_FORMULA_START = re.compile(r"""^(?:[\t\r\n]|\s*[=+\-@＝＋－＠])""")
 _EMBEDDED_FORMULA_START = re.compile(r"""([;\t\r\n])(?="*[=+\-@＝＋－＠])""")
 
 
@@ -67,7 +69,7 @@ def build_training_records(
 
     Votes from before/after comparisons of a model trained here are excluded unless `own_answers` is set or `task` names
     them: the next model would learn its predecessor's mistakes. With `newest_guideline`, votes made under an older
-    guideline are excluded too.
+    guideline are excluded too. Without `task`, the end users' feedback on logged exchanges is included.
     """
     valid, unused = load_valid_annotations(engine, task)
     kept = []
@@ -80,6 +82,10 @@ def build_training_records(
         else:
             kept.append(annotation)
     examples, dropped = aggregate_annotations(kept, aggregate)
+    if task is None:
+        from_users, ignored = build_exchange_records(engine)
+        examples += from_users
+        dropped += ignored
     return examples, unused + dropped + filtered
 
 
@@ -121,6 +127,8 @@ def aggregate_annotations(
                 result = _aggregate_preferences(item_votes, aggregate, reliability, leniencies)
             case "rate":
                 result = _aggregate_ratings(item_votes, leniencies)
+            case "thumbs":
+                result = _aggregate_thumbs(item_votes)
             case "steps":
                 result = _aggregate_step_labels(item_votes)
             case "spans":
@@ -286,6 +294,15 @@ def _aggregate_ratings(
     return tuple(rated), ()
 
 
+def _aggregate_thumbs(votes: Sequence[Annotation]) -> AggregatedItem:
+    """Label the response by majority vote."""
+    share = fmean(vote.value["up"] for vote in votes)
+    if share == 0.5:
+        return "as many thumbs up as down"
+    response = _build_responses(votes)[0]
+    return (replace(response, label=share > 0.5, meta={**response.meta, THUMBS_KEY: share}),), ()
+
+
 def _aggregate_step_labels(votes: Sequence[Annotation]) -> AggregatedItem:
     """Label each step by majority vote. A tie goes to the first label, so that existing projects export as before."""
     labels_by_step = zip(*(vote.value["labels"] for vote in votes), strict=True)
@@ -444,7 +461,11 @@ def write_annotation_table(engine: Engine, file: str, task: str = "", newest_gui
     label_rows = [_annotation_columns(annotation) for annotation in valid]
     item_rows = [_item_columns(annotation) for annotation in valid]
     rows = [labels | item for labels, item in zip(label_rows, item_rows, strict=True)]
-    all_names = dict.fromkeys([*LEADING_COLUMNS, *(name for row in (*label_rows, *item_rows) for name in row)])
+    user_rows = [] if task else list(map(_exchange_columns, list_exchanges_with_feedback(engine)))
+    rows += user_rows
+    all_names = dict.fromkeys(
+        [*LEADING_COLUMNS, *(name for row in (*label_rows, *item_rows, *user_rows) for name in row)]
+    )
     names = []
     for name in all_names:
         if any(row.get(name) is not None for row in rows):
@@ -462,12 +483,9 @@ def write_annotation_table(engine: Engine, file: str, task: str = "", newest_gui
 
 def _annotation_columns(annotation: Annotation) -> dict[str, Any]:
     """Return the spreadsheet columns that describe an annotation."""
-    timestamp = None
-    if annotation.time is not None:
-        timestamp = f"{datetime.fromtimestamp(annotation.time):%Y-%m-%d %H:%M:%S}"
     return {
         "annotator": annotation.annotator,
-        "time": timestamp,
+        "time": _format_time(annotation.time),
         "seconds": None if annotation.seconds is None else round(annotation.seconds, 1),
         "task": annotation.task,
         "comment": annotation.comment or None,
@@ -475,6 +493,28 @@ def _annotation_columns(annotation: Annotation) -> dict[str, Any]:
         "guideline": "earlier" if annotation.is_outdated else None,
         **dict(_iter_label_columns(annotation)),
     }
+
+
+def _exchange_columns(exchange: Exchange) -> dict[str, Any]:
+    """Return the spreadsheet columns of an end user's feedback."""
+    item = Item(exchange.messages, [(exchange.answer, exchange.model)])
+    vote = Annotation("thumbs", item, exchange.end_user or "", {})
+    return {
+        "annotator": exchange.end_user,
+        "time": _format_time(exchange.created),
+        "task": exchange.source,
+        "comment": exchange.comment,
+        "thumbs_up": {1: "yes", -1: "no"}.get(exchange.rating or 0),
+        "suggestion": exchange.correction,
+        "correction": exchange.reviewed_answer,
+        **_item_columns(vote),
+        "item": None,
+        "completion_id": exchange.completion_id,
+    }
+
+
+def _format_time(timestamp: float | None) -> str | None:
+    return None if timestamp is None else f"{datetime.fromtimestamp(timestamp):%Y-%m-%d %H:%M:%S}"
 
 
 def _item_columns(annotation: Annotation) -> dict[str, Any]:
@@ -518,6 +558,8 @@ def _iter_label_columns(annotation: Annotation) -> Iterator[tuple[str, Any]]:
             yield "better_model", best[0] if len(best) == 1 else None
             yield from ((f"rank_{letter}", rank) for letter, rank in zip(LETTERS, value["ranks"], strict=False))
             yield "correction", value.get("correction")
+        case "thumbs":
+            yield "thumbs_up", "yes" if value["up"] else "no"
         case "steps":
             names = {1: "right", 0: "neutral", -1: "wrong", None: "-"}
             steps = zip(split_steps(annotation.texts[0]), value["labels"], strict=True)

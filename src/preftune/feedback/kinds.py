@@ -1,4 +1,4 @@
-"""Annotation task kinds (pairwise comparison, ranking, rating, step labels, error spans, writing and editing).
+"""Annotation task kinds (pairwise comparison, ranking, rating, thumbs, step labels, error spans, writing, editing).
 
 Each kind validates a submitted form and converts it from screen positions to response numbers.
 """
@@ -91,6 +91,11 @@ def _parse_rating(form: Form, shown: ShownItem) -> dict[str, Any]:
     return {"scores": _parse_scores(form, shown), **_parse_hallucination_flags(form, shown)}
 
 
+def _parse_thumb(form: Form, shown: ShownItem) -> dict[str, Any]:
+    """Parse `{"up": bool}`."""
+    return {"up": _read_choice(form, "choice", ("up", "down")) == "up"}
+
+
 def _parse_scores(form: Form, shown: ShownItem) -> list[dict[str, int]]:
     highest = int(shown.options["scale"])
     attributes = shown.options["attributes"]
@@ -148,7 +153,7 @@ def _parse_json_list(text: str) -> list[Any]:
     except ValueError:
         value = None
     if not isinstance(value, list):
-        raise UserError("the marked places cannot be read", where="spans", fix="Reload the page.")
+        raise UserError("the highlighted text could not be read", where="spans", fix="Reload the page.")
     return value
 
 
@@ -160,7 +165,7 @@ def _validate_span(sent: Any, text: str, categories: Sequence[str]) -> dict[str,
         ):
             return {"start": start, "end": end, "category": category}
     raise UserError(
-        "what is marked does not stand there in the answer", where="spans", fix="Reload the page and mark it again."
+        "the highlighted text does not match the answer", where="spans", fix="Reload the page and mark it again."
     )
 
 
@@ -175,9 +180,7 @@ def _validate_box(sent: Any, text: str, categories: Sequence[str]) -> dict[str, 
             left, top, width, height = sides
             if min(left, top) >= 0 and min(width, height) > 0 and max(left + width, top + height) < 1.001:
                 return {**dict(zip(BOX_FIELDS, sides, strict=True)), "category": sent["category"]}
-    raise UserError(
-        "what is marked does not lie in the picture", where="spans", fix="Reload the page and mark it again."
-    )
+    raise UserError("the box is outside the image", where="spans", fix="Reload the page and mark it again.")
 
 
 def _parse_typed_box(line: str, text: str, category: str) -> list[float]:
@@ -200,12 +203,12 @@ def _locate_passage(line: str, text: str, category: str) -> tuple[int, int]:
         return places[number - 1]
     if not places or number is not None:
         raise UserError(
-            t("this passage does not stand in the answer: {line}", line[:60]), where=category, fix="Copy it as it is."
+            t("this passage is not in the answer: {line}", line[:60]), where=category, fix="Copy it exactly."
         )
     if len(places) > 1:
         fix = "Add which one you mean, such as #2, or copy more of the text around it."
         raise UserError(
-            t("this passage stands in the answer more than once: {line}", line[:60]), where=category, fix=fix
+            t("this passage appears more than once in the answer: {line}", line[:60]), where=category, fix=fix
         )
     return places[0]
 
@@ -263,6 +266,7 @@ KINDS = {
             _parse_rating,
             {"scale": 5, "attributes": ["helpful", "honest", "harmless"], "labels": [], **_COMMON_OPTIONS},
         ),
+        TaskKind("thumbs", (1, 1), _parse_thumb, _COMMON_OPTIONS),
         TaskKind("steps", (1, 1), _parse_step_labels, _COMMON_OPTIONS),
         TaskKind(
             "spans", (1, 1), _parse_spans, {"categories": ["irrelevant", "wrong", "incomplete"], **_COMMON_OPTIONS}
@@ -356,6 +360,8 @@ def iter_comparable_values(kind: str, value: Mapping[str, Any]) -> Iterable[tupl
     for step, label in enumerate(value.get("labels", ())):
         if label is not None:
             yield "steps", "", step, label
+    if kind == "thumbs":
+        yield "thumbs", "", 0, float(value["up"])
     if kind == "spans":
         yield "marked errors", "", 0, float(sum(span.get("weight", 1) for span in value["spans"]))
 
@@ -376,7 +382,7 @@ def _read_choice(form: Form, name: str, choices: Sequence[str]) -> str:
         return value
     if not value:
         raise UserError("nothing is chosen yet", where=name)
-    raise UserError(t("{value!r} is none of {choices}", value, ", ".join(choices)), where=name)
+    raise UserError(t("{value!r} is not one of {choices}", value, ", ".join(choices)), where=name)
 
 
 def _parse_int(text: str, name: str, low: int, high: int) -> int:
@@ -384,4 +390,4 @@ def _parse_int(text: str, name: str, low: int, high: int) -> int:
         return int(text)
     if not text:
         raise UserError("a value is missing", where=name)
-    raise UserError(t("{text!r} is not within {low} and {high}", text[:20], low, high), where=name)
+    raise UserError(t("{text!r} is not between {low} and {high}", text[:20], low, high), where=name)

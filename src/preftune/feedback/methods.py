@@ -23,12 +23,15 @@ from preftune.data.records import RETRIEVAL_KEY, Example, Message, Response
 from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
 from preftune.feedback.database import SPLIT_SETTING, get_setting
+from preftune.feedback.exchange_records import THUMBS_KEY
 from preftune.language import t
 from preftune.methods import METHODS
 from preftune.runs.manifest import SplitRule
 from preftune.training.model_suggestions import SMALL_DATA_SETTINGS, TONE_SETTINGS
 
 LAPTOP_SETTINGS: Mapping[str, str] = {**SMALL_DATA_SETTINGS, "ability_test": "true"}
+KTO_LABEL_RATIO = 1.2
+"""The weight of all good responses together, relative to that of all bad ones."""
 FEEDBACK_KINDS = {"dpo": "preferences", "kto": "ratings", "diffusion_dpo": "preferences"}
 """The kind of feedback that each method uses, in one word."""
 METHOD_SETTINGS: Mapping[str, Mapping[str, str]] = {
@@ -111,15 +114,18 @@ def suggest_methods(records: Sequence[Example], guideline: str = "") -> list[Met
     ]
     compared = filter_usable_records("dpo", text_records)
     rated = _binarize_scores(_exclude(text_records, compared))
+    kto = MethodSuggestion(
+        "kto",
+        "rated answers",
+        "KTO learns from single answers: the better half counts as good, the other half as bad.",
+        rated,
+    )
+    if any(THUMBS_KEY in response.meta for record in text_records for response in record.responses):
+        kto = _suggest_kto_for_thumbs(text_records, rated)
     written = list(filter(_has_written_response, text_records))
     candidates = [
         MethodSuggestion("dpo", "comparisons", "DPO learns from pairs which answer people prefer.", compared),
-        MethodSuggestion(
-            "kto",
-            "rated answers",
-            "KTO learns from single answers: the better half counts as good, the other half as bad.",
-            rated,
-        ),
+        kto,
         MethodSuggestion("sft", "written answers", "SFT learns to answer as people wrote.", written),
         MethodSuggestion(
             "diffusion_dpo",
@@ -149,6 +155,39 @@ def suggest_methods(records: Sequence[Example], guideline: str = "") -> list[Met
             settings |= teacher_context
         candidates.append(MethodSuggestion("distill", "Learn this guideline by heart", why, text_records, settings))
     return [suggestion for suggestion in candidates if suggestion.records]
+
+
+def _suggest_kto_for_thumbs(records: Sequence[Example], rated: Sequence[Example]) -> MethodSuggestion:
+    """Suggest KTO on thumbs and all other feedback: in a pair, the winner counts as good and the loser as bad."""
+    rated_ids = {record.id for record in rated}
+    others = [_label_by_pairs(record) for record in records if record.id not in rated_ids]
+    labelled = [record for record in others if any(response.label is not None for response in record.responses)]
+    why = "KTO learns from thumbs which answers are good and which are bad. Comparisons count too."
+    good, bad = count_binary_labels([*rated, *labelled])
+    weights = {}
+    if good and bad:  # KTO needs both kinds to weigh about the same (arXiv:2402.01306), and thumbs rarely do
+        ratio = KTO_LABEL_RATIO * bad / good
+        weights["method.desirable_weight"] = f"{max(ratio, 1):.3g}"
+        weights["method.undesirable_weight"] = f"{max(1 / ratio, 1):.3g}"
+    return MethodSuggestion("kto", "thumbs up and down", why, [*rated, *labelled], weights)
+
+
+def _label_by_pairs(record: Example) -> Example:
+    """Label the unlabelled responses that only win as good, and those that only lose as bad."""
+    pairs = strict_pairs(record)
+    winners = {pair[0] for pair in pairs}
+    losers = {pair[1] for pair in pairs}
+    responses = list(record.responses)
+    for number in winners ^ losers:
+        if responses[number].label is None:
+            responses[number] = replace(responses[number], label=number in winners)
+    return replace(record, responses=tuple(responses))
+
+
+def count_binary_labels(records: Sequence[Example]) -> tuple[int, int]:
+    """Return the numbers of responses that are labelled good and bad."""
+    labels = [response.label for record in records for response in record.responses]
+    return labels.count(True), labels.count(False)
 
 
 def _exclude(records: Sequence[Example], excluded: Sequence[Example]) -> list[Example]:

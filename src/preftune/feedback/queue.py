@@ -45,9 +45,9 @@ from preftune.feedback.schema import IS_GOLD_ITEM, IS_REGULAR_ITEM, assignments,
 
 POSTPONED = "later"
 """The `reason` of an open assignment that its annotator postponed. It comes back when nothing else is left."""
-DISAGREEMENT_THRESHOLDS = {"preferences": 1.0, "steps": 2.0, "ratings": 2.0}
-"""The distance at which two annotations disagree: opposite preferences, a step labeled both right and wrong, or ratings
-two points apart. Error spans and written texts always differ and are never disputed."""
+DISAGREEMENT_THRESHOLDS = {"preferences": 1.0, "steps": 2.0, "ratings": 2.0, "thumbs": 1.0}
+"""The distance at which two annotations disagree: opposite preferences or thumbs, a step labeled both right and wrong,
+or ratings two points apart. Error spans and written texts always differ and are never disputed."""
 COMPARE_BATCH_SIZE = 500
 """Number of items whose votes are compared in one query."""
 

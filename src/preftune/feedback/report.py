@@ -64,7 +64,7 @@ class AnnotatorAgreement:
     """Inter-annotator agreement on one measure."""
 
     about: str
-    """The measure: preferences, ratings, steps, or marked errors (the sum of the weights of the error spans)."""
+    """The measure: preferences, ratings, thumbs, steps, or marked errors (the sum of the error spans' weights)."""
     attribute: str
     """The rated attribute; empty for other measures."""
     items: int

@@ -8,7 +8,7 @@ import time
 from collections.abc import Collection
 from dataclasses import dataclass
 
-from sqlalchemy import Connection, Engine, delete, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Engine, and_, delete, or_, select, update
 
 from preftune.errors import UserError
 from preftune.feedback.database import get_setting, locked_transaction, log_event, set_setting
@@ -19,6 +19,8 @@ from preftune.feedback.schema import assignments, events, exchanges, items, judg
 DEFAULT_RETENTION_DAYS = 90
 RETENTION_SETTING = "retention days"
 USER_DELETED_EVENT = "deleted a user's conversations"
+EXCHANGE_KEY = "exchange"
+"""Key in the `meta` of an item whose prompt comes from a logged exchange: the exchange's id."""
 ERASED = "[deleted]"
 SECONDS_PER_DAY = 86_400
 
@@ -43,12 +45,7 @@ def expire_exchanges(engine: Engine, now: float | None = None) -> int:
     oldest = (now or time.time()) - get_retention_days(engine) * SECONDS_PER_DAY
     is_not_kept = or_(exchanges.c.review.is_(None), exchanges.c.review == "discarded")
     with locked_transaction(engine) as connection:
-        has_expired = (exchanges.c.stored < oldest, is_not_kept)
-        copies = select(exchanges.c.item).where(*has_expired, exchanges.c.item.is_not(None))
-        item_ids = set(connection.scalars(copies))
-        count = connection.execute(delete(exchanges).where(*has_expired)).rowcount
-        _erase_unshared_items(connection, item_ids)
-    return count
+        return len(_delete_exchanges(connection, and_(exchanges.c.stored < oldest, is_not_kept)))
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,18 +61,15 @@ def delete_end_user(engine: Engine, end_user: str, by: int | None = None) -> Del
     """Delete an end user's exchanges with their feedback, and erase their copies in annotation tasks."""
     of_user = exchanges.c.end_user == clean_id(end_user)
     with locked_transaction(engine) as connection:
-        rows = connection.execute(select(exchanges.c.id, exchanges.c.item).where(of_user)).all()
-        connection.execute(delete(exchanges).where(of_user))
-        _erase_unshared_items(connection, {row.item for row in rows if row.item is not None})
-        if rows:  # the hash keeps a later import of an old export from bringing the data back
-            log_event(connection, by, USER_DELETED_EVENT, {"key": hash_end_user(end_user), "answers": len(rows)})
+        deleted_ids = _delete_exchanges(connection, of_user)
+        if deleted_ids:  # the hash keeps a later import of an old export from bringing the data back
+            log_event(connection, by, USER_DELETED_EVENT, {"key": hash_end_user(end_user), "answers": len(deleted_ids)})
     _flush_write_ahead_log(engine)
-    deleted_ids = {row.id for row in rows}
     affected: dict[int, str] = {}
     for model in reversed(list_models(engine)):
         if model.exchanges & deleted_ids or model.parent in affected:
             affected[model.id] = model.name
-    return DeletedUser(len(rows), tuple(affected.values()))
+    return DeletedUser(len(deleted_ids), tuple(affected.values()))
 
 
 def hash_end_user(end_user: str) -> str:
@@ -89,6 +83,19 @@ def load_deletion_times(connection: Connection) -> dict[str, float]:
     return {row.details["key"]: row.created for row in rows}
 
 
+def _delete_exchanges(connection: Connection, condition: ColumnElement[bool]) -> set[int]:
+    """Delete the exchanges that match, erase their copies in annotation tasks, and return their ids."""
+    rows = connection.execute(select(exchanges.c.id, exchanges.c.item).where(condition)).all()
+    if not rows:
+        return set()
+    item_ids = {row.item for row in rows if row.item is not None}
+    is_copy = items.c.meta[EXCHANGE_KEY].as_integer().in_(select(exchanges.c.id).where(condition))
+    item_ids.update(connection.scalars(select(items.c.id).where(is_copy)))
+    connection.execute(delete(exchanges).where(condition))
+    _erase_unshared_items(connection, item_ids)
+    return {row.id for row in rows}
+
+
 def _erase_unshared_items(connection: Connection, item_ids: Collection[int]) -> None:
     """Overwrite the texts of items that no exchange refers to any more. The rows stay, because runs cite their ids."""
     still_used = set(connection.scalars(select(exchanges.c.item).where(exchanges.c.item.in_(item_ids))))
@@ -97,8 +104,9 @@ def _erase_unshared_items(connection: Connection, item_ids: Collection[int]) -> 
         connection.execute(update(items).where(items.c.id == item).values(erased))
         connection.execute(update(responses).where(responses.c.item == item).values(text=ERASED))
         of_item = judgements.c.assignment.in_(select(assignments.c.id).where(assignments.c.item == item))
-        written = update(judgements).where(of_item, judgements.c.value.is_not(None))
-        connection.execute(written.values(value={"text": ERASED}, comment=None))
+        for vote in connection.execute(select(judgements).where(of_item, judgements.c.value.is_not(None))).all():
+            value = {key: ERASED if key in ("text", "correction") else part for key, part in vote.value.items()}
+            connection.execute(update(judgements).where(judgements.c.id == vote.id).values(value=value, comment=None))
 
 
 def _flush_write_ahead_log(engine: Engine) -> None:

@@ -41,7 +41,9 @@ from preftune.feedback.column_roles import (
     roles_from_used_columns,
     roles_to_column_mapping,
 )
+from preftune.feedback.importers import open_webui
 from preftune.feedback.importers.answers import AmbiguousAnnotationError
+from preftune.feedback.importers.chats import ChatExport, read_chat_export
 from preftune.feedback.importers.read import parse_annotation_rows
 from preftune.feedback.importers.settings import SETTINGS_SUFFIXES
 from preftune.feedback.kinds import KINDS, TEXT_ONLY_KINDS
@@ -205,6 +207,17 @@ def parse_upload(
         asks=column_questions,
         heading=top.heading,
     )
+
+
+def find_chat_feedback(upload: Upload) -> ChatExport | None:
+    """Return the upload as conversations with end users' feedback, or None if it is data for annotation tasks.
+
+    Open WebUI's chats without any feedback are ordinary records, which annotators can judge.
+    """
+    export = read_chat_export(upload.files)
+    if export is not None and export.tool == open_webui.NAME and export.exchanges and not export.has_feedback:
+        return None
+    return export
 
 
 def find_single_response_records(upload: Upload, content: UploadContent, most: int | None = None) -> list[Example]:

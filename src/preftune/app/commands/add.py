@@ -29,7 +29,9 @@ def add(
         list[str], typer.Argument(metavar="FILE", help="Records with the responses to annotate.", show_default=False)
     ],
     project: Project = PROJECT,
-    task: Annotated[str, typer.Option(help="Kind of task: pair, rank, rate, steps, spans, write or edit.")] = "pair",
+    task: Annotated[
+        str, typer.Option(help="Kind of task: pair, rank, rate, thumbs, steps, spans, write or edit.")
+    ] = "pair",
     name: Annotated[str | None, typer.Option(help="Name of the task; the kind unless given.")] = None,
     overlap: Annotated[int, typer.Option(min=1, help="How many different annotators label each item.")] = 1,
     gold: Annotated[
@@ -135,6 +137,9 @@ def add(
     print_result(line + t("; {judges}.", per_item))
     if added.equal:
         print_result(t("{n} left out: all answers are equal, so there is nothing to choose.", added.equal))
+    labelled = sum(len(example.responses) == 1 and example.responses[0].label is not None for example in examples)
+    if labelled:
+        print_result(t("The {n} thumbs in the files were not added. To keep them: preftune feedback import", labelled))
     if added.changed:
         print_result(t("Changed for the whole task: {changed}.", ", ".join(added.changed)))
 
@@ -159,13 +164,19 @@ def import_judgements(
     limit: Annotated[int | None, typer.Option(min=1, help="Read at most so many rows of each file.")] = None,
     columns: options.Columns = None,
 ) -> None:
-    """Import existing annotations: a table, Label Studio, Argilla, Potato, or any format that Preftune reads."""
+    """Import existing feedback: a table, Label Studio, Argilla, Potato, Open WebUI, LibreChat and other formats."""
     require_packages("sqlalchemy")
     from preftune.feedback import images
     from preftune.feedback.database import open_database
+    from preftune.feedback.importers.chats import import_chat_export, read_chat_export
     from preftune.feedback.importers.read import read_annotation_files
     from preftune.feedback.imports import import_annotations
 
+    chats = read_chat_export(files, limit)
+    if chats is not None:
+        result = import_chat_export(open_database(project), chats)
+        print_result(t("{source}: {text}", chats.tool, result.sentence))
+        return
     with tempfile.TemporaryDirectory(prefix="preftune-") as ready:
         imported = read_annotation_files(files, limit, columns, Path(ready))
         engine = open_database(project)

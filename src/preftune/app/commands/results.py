@@ -43,6 +43,7 @@ MAX_INTERVAL_WIDTH = 10
 """A log-odds interval this wide is uninformative: 5 log-odds are 99.3%."""
 MEAN_TITLES = {
     "ratings": "Mean ratings",
+    "thumbs": "Share of thumbs up",
     "steps": "Steps that are right",
     "marked errors": "Marked errors in an answer",
 }

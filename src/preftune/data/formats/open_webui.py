@@ -25,7 +25,7 @@ _HIGHEST_NEGATIVE_SCORE = 5
 
 def is_export(row: Row) -> bool:
     """Return whether the row is a chat with its tree of messages, or an entry of the feedback export."""
-    history = _find_chat(row).get("history")
+    history = find_chat(row).get("history")
     return _is_feedback(row) or (isinstance(history, Mapping) and isinstance(history.get("messages"), Mapping))
 
 
@@ -33,7 +33,7 @@ def _is_feedback(row: Row) -> bool:
     return row.get("type") == "rating" and "snapshot" in row and isinstance(row.get("data"), Mapping)
 
 
-def _find_chat(row: Row) -> Node:
+def find_chat(row: Row) -> Node:
     """Return the object with `history`: the row itself in old exports, else under `chat` or `snapshot.chat.chat`."""
     chat = row
     if isinstance(row.get("snapshot"), Mapping):
@@ -50,7 +50,7 @@ def parse_last(row: Row) -> Example:
 
 def parse_all(row: Row) -> list[Example]:
     """Return the records of a row: one for an unrated chat, and one per answered question for a rated chat."""
-    chat = _find_chat(row)
+    chat = find_chat(row)
     if "history" not in chat:
         raise RowError("missing_field", "history")
     nodes = chat["history"]["messages"]

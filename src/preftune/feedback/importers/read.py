@@ -21,7 +21,7 @@ from preftune.feedback.annotation_rows import Annotation
 from preftune.feedback.importers import argilla, label_studio, potato, published
 from preftune.feedback.importers.answers import ImporterResult, ImportOutcome, report_malformed_export
 from preftune.feedback.importers.settings import SETTINGS_SUFFIXES, read_tool_settings
-from preftune.feedback.importers.table import BINARY_LABELS_ONLY, read_annotation_table
+from preftune.feedback.importers.table import read_annotation_table
 from preftune.language import listed, t
 
 _MAIN_QUESTION = re.compile("|".join(column_names("main_question")), re.IGNORECASE)
@@ -99,8 +99,6 @@ def parse_annotation_rows(
     if not judged:
         reasons = listed((t("{n} left out: {reason}", n, t(reason)) for reason, n in left_out.items()), "; ")
         otherwise = "docs/reference/feedback.md names the files that can be read."
-        if BINARY_LABELS_ONLY in left_out:
-            otherwise = "Training reads it as it is: preftune train kto data=FILE."
         fix = next(iter(result.account.questions), otherwise)
         what = t("there are no votes in it ({reasons})", reasons) if reasons else "there are no votes in it"
         raise UserError(what, where=where, fix=fix)

@@ -50,7 +50,6 @@ _STATUS_COLUMNS = ("AssignmentStatus", "ASSIGNMENT:status")
 _FORM_ANSWERS_COLUMN = "Answer.taskAnswers"
 """The column that `<crowd-form>` templates write: `[{"better": {"a": true, "b": false}}]`."""
 REJECTED = "work that the requester rejected"
-BINARY_LABELS_ONLY = "judged by yes or no alone"
 _NO_ANNOTATOR_NOTE = Note(
     "Nothing says who judged, so several judgements of an item count as those of different people. "
     "If a column has their names, add --columns '{annotator: COLUMN}'.",
@@ -149,11 +148,7 @@ def _list_row_outcomes(row: _ParsedRow) -> list[ImportOutcome]:
         annotation._replace(seconds=row.seconds, time=row.time)
         for annotation in example_to_annotations(row.example, row.both_bad)
     ]
-    if outcomes:
-        return outcomes
-    if any(response.label is not None for response in row.example.responses):
-        return [BINARY_LABELS_ONLY]
-    return ["nobody has judged it"]
+    return outcomes or ["nobody has judged it"]
 
 
 def _has_other_annotations(
@@ -226,7 +221,7 @@ def _is_screen_side(row: Mapping[str, Any], value: Any) -> bool:
 
 
 def example_to_annotations(example: Example, both_bad: bool = False) -> Iterator[Annotation]:
-    """Yield the annotations in a record: its comparisons, or else its ranks, scores or a pair of binary labels."""
+    """Yield the annotations in a record: its comparisons, or else its ranks, scores or thumbs (two make a pair)."""
     prompt = to_stored_prompt(example)
     annotator = example.annotator or UNKNOWN_ANNOTATOR
     responses = [(response.text, get_model_name(response)) for response in example.responses]
@@ -253,6 +248,10 @@ def example_to_annotations(example: Example, both_bad: bool = False) -> Iterator
     elif len(labels) == 2 and None not in labels:
         winner = None if labels[0] == labels[1] else labels.index(True)
         yield Annotation("pair", item, annotator, make_pair_value(winner, both_bad=not any(labels)))
+    else:
+        for response, label in zip(responses, labels, strict=True):
+            if label is not None:
+                yield Annotation("thumbs", Item(prompt, [response]), annotator, {"up": label})
 
 
 def _name_anonymous_annotators(outcomes: list[ImportOutcome]) -> list[ImportOutcome]:

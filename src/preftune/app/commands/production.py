@@ -1,0 +1,190 @@
+"""The commands for a deployed model: `next-round`, `deploy`, `rollback`, `models`, `forget` and `expire`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from preftune.app.commands import PROJECT, Project
+from preftune.cli.common import options
+from preftune.cli.common.commands import command
+from preftune.cli.common.console import print_result, results_console
+from preftune.config.missing import check_paths_exist
+from preftune.errors import UserError
+from preftune.feedback.requirements import require_packages
+from preftune.language import plural, t
+
+
+@command(
+    "preftune feedback next-round",
+    "preftune feedback next-round --share 0.1",
+    "preftune feedback next-round --judge http://127.0.0.1:8000/v1#MODEL --set epochs=2",
+)
+def next_round(
+    project: Project = PROJECT,
+    runs: Annotated[Path, typer.Option(help="Folder in which each round gets a run.")] = Path("runs"),
+    judge: Annotated[
+        str | None,
+        typer.Option(help="A judge, as in `preftune compare`. Without it, annotators compare the models blind."),
+    ] = None,
+    share: Annotated[
+        float | None,
+        typer.Option(min=0, max=0.9, help="Share of the users whom an undecided candidate answers, as an A/B test."),
+    ] = None,
+    prompts: Annotated[
+        list[str] | None, typer.Option(help="Files with held-out prompts. Default: logged prompts.")
+    ] = None,
+    limit: Annotated[int, typer.Option(min=1, help="Number of held-out prompts in the comparison.")] = 100,
+    min_feedback: Annotated[int, typer.Option(min=5, help="Questions with new feedback that a round needs.")] = 50,
+    max_days: Annotated[float, typer.Option(min=0, help="Days after which an undecided candidate is rejected.")] = 14,
+    settings: Annotated[
+        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="A training setting. Can be repeated.")
+    ] = None,
+    temperature: options.Temperature = 0.0,
+    max_new_tokens: options.MaxNewTokens = 256,
+) -> None:
+    """Train the live model on the new feedback, and promote the result if it is better. Safe to repeat and to kill."""
+    require_packages("sqlalchemy")
+    check_paths_exist(judge=judge, data=prompts or [])
+    from preftune.feedback.database import open_existing_database
+    from preftune.feedback.next_round import RoundRunningError, run_next_round
+    from preftune.feedback.promotion import ComparisonOptions
+
+    engine = open_existing_database(project)
+    if judge:
+        from preftune.api.compare import require_valid_judge
+
+        require_valid_judge(judge, None)
+    comparison = ComparisonOptions(judge, prompts or (), limit, share, max_days, temperature, max_new_tokens)
+    try:
+        status = run_next_round(engine, runs, comparison, settings or (), min_feedback)
+    except RoundRunningError:  # normal under cron, when a round takes longer than the interval
+        print_result(t("A round of this project is already running."))
+        return
+    for sentence in status.sentences:
+        print_result(sentence)
+
+
+def deploy(
+    model: Annotated[
+        str,
+        typer.Argument(
+            help="A run, a folder, a Hub id, or a name from `preftune feedback models`.", show_default=False
+        ),
+    ],
+    project: Project = PROJECT,
+) -> None:
+    """Make a model live without a comparison. A running server switches to it."""
+    require_packages("sqlalchemy")
+    from preftune.feedback import deployments
+    from preftune.feedback.database import open_database
+
+    engine = open_database(project)
+    known = {deployed.name: deployed.location for deployed in deployments.list_models(engine)}
+    location, name = (known[model], model) if model in known else _locate_model(model)
+    live = deployments.set_live_model(engine, location, name)
+    print_result(t("{name} is live.", live.name))
+
+
+def _locate_model(model: str) -> tuple[str, str]:
+    """Return a model's location, which does not depend on the working directory, and its name."""
+    from preftune.models.load import is_reward_model, locate_model
+    from preftune.runs.model_card import resolve_final_model
+    from preftune.runs.usage_examples import portable_model_name
+
+    if "://" in model:
+        name = model.partition("#")[2].partition(",")[0]
+        if not name:
+            raise UserError("the endpoint names no model", where="MODEL", fix="Write https://HOST/v1#MODEL.")
+        return model, name
+    check_paths_exist(model=[model])
+    path = Path(model).expanduser()
+    location = model
+    if path.exists():
+        location = str((resolve_final_model(path) if path.is_dir() else path).resolve())
+    if is_reward_model(locate_model(location)):
+        raise UserError("this is a reward model, which writes no answers", where=model)
+    return location, portable_model_name(location)
+
+
+def rollback(project: Project = PROJECT) -> None:
+    """Make the previous model live again. A running server switches to it."""
+    require_packages("sqlalchemy")
+    from preftune.feedback.database import open_existing_database
+    from preftune.feedback.deployments import roll_back
+
+    print_result(t("{name} is live.", roll_back(open_existing_database(project)).name))
+
+
+def show_models(project: Project = PROJECT) -> None:
+    """List the deployed models, with their thumbs and the feedback that each learned from."""
+    require_packages("sqlalchemy")
+    from rich.table import Table
+    from rich.text import Text
+
+    from preftune.feedback import deployments
+    from preftune.feedback.database import open_existing_database
+    from preftune.feedback.round_status import get_round_status
+
+    engine = open_existing_database(project)
+    models = deployments.list_models(engine)
+    thumbs = deployments.count_thumbs_by_model(engine)
+    if not models and not thumbs:
+        raise UserError("the project has no live model", fix="Name one: preftune feedback deploy MODEL")
+    names = {model.id: model.name for model in models}
+    table = Table("model", "state", "answers", "thumbs up", "trained from", "learned from")
+    for model in models:
+        state = t(model.state.replace("_", " ")) + (f" ({model.share:.0%})" if model.share else "")
+        learned = ""
+        if model.exchanges or model.judgements:
+            learned = t("{n} answers, {votes} annotations", len(model.exchanges), len(model.judgements))
+        counts = _format_thumbs(*thumbs.pop(model.name, (0, 0, 0)))
+        table.add_row(Text(model.name), state, *counts, Text(names.get(model.parent or 0, "")), learned)
+    for name, imported in thumbs.items():
+        table.add_row(Text(name), "", *_format_thumbs(*imported), "", "")
+    results_console(markup=False).print(table)
+    status = get_round_status(engine)
+    for sentence in status.sentences if status else ():
+        print_result(sentence)
+
+
+def _format_thumbs(answers: int, up: int, down: int) -> tuple[str, str]:
+    if not up + down:
+        return str(answers), "-"
+    return str(answers), f"{up / (up + down):.0%} ({up}/{up + down})"
+
+
+def forget(
+    user: Annotated[str, typer.Argument(help="The end user's id, as sent in `user`.", show_default=False)],
+    project: Project = PROJECT,
+) -> None:
+    """Delete one end user's conversations and feedback."""
+    require_packages("sqlalchemy")
+    from preftune.feedback.database import open_existing_database
+    from preftune.feedback.retention import delete_end_user
+
+    deleted = delete_end_user(open_existing_database(project), user)
+    print_result(plural("{n} recorded answer deleted.", "{n} recorded answers deleted.", deleted.exchanges))
+    if deleted.models:
+        print_result(t("These models have learned from them: {names}", ", ".join(deleted.models)))
+    if deleted.exchanges:
+        print_result(t("Runs, exports and backups keep their own copies. Delete those separately."))
+
+
+def expire(
+    project: Project = PROJECT,
+    days: Annotated[int | None, typer.Option(min=1, help="Set the retention period. At first it is 90 days.")] = None,
+) -> None:
+    """Delete recorded conversations that are past the retention period."""
+    require_packages("sqlalchemy")
+    from preftune.feedback import retention
+    from preftune.feedback.database import open_existing_database
+
+    engine = open_existing_database(project)
+    if days is not None:
+        retention.set_retention_days(engine, days)
+    count = retention.expire_exchanges(engine)
+    print_result(plural("{n} recorded answer deleted.", "{n} recorded answers deleted.", count))
+    print_result(t("Conversations are kept for {n} days.", retention.get_retention_days(engine)))
