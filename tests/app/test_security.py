@@ -118,7 +118,7 @@ def test_odd_answers_are_refused_politely(engine: Engine, client: Callable[..., 
     address, hidden = fields(browser.get("/").text)
     body = {**hidden, "choice": choice.encode("utf-16", "surrogatepass").decode("utf-16")}
     answer = browser.post(address, data=body)
-    assert answer.status_code == 400 and "is none of" in answer.text
+    assert answer.status_code == 400 and "is not one of" in answer.text
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,7 @@ def test_passages_of_a_form_without_script(line: str, place: tuple[int, int]) ->
 
 @pytest.mark.parametrize(
     ("line", "why"),
-    [("the", "more than once"), ("the #4", "does not stand"), ("dog", "does not stand"), ("the #0", "does not")],
+    [("the", "more than once"), ("the #4", "is not in"), ("dog", "is not in"), ("the #0", "is not in")],
 )
 def test_a_passage_that_can_be_several_places_is_not_guessed(line: str, why: str) -> None:
     with pytest.raises(UserError, match=why):
@@ -81,7 +81,7 @@ def test_frames_in_a_picture_are_shares_of_its_size() -> None:
         "spans": [frame]
     }, "as a form without script"
     for odd in ({"width": 0.8}, {"left": -0.1}, {"height": 0}, {"category": "odd"}, {"top": "0"}):
-        with pytest.raises(UserError, match="does not lie in the picture"):
+        with pytest.raises(UserError, match="outside the image"):
             read("spans", PICTURE, spans=json.dumps([frame | odd]))
 
 

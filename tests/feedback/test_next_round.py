@@ -61,7 +61,7 @@ class Loop:
         for number in range(wins + losses):
             item = work.assign_next_item(self.engine, person, b"secret")
             assert item is not None
-            side = [item.texts[shown] for shown in item.shown].index("new" if number < wins else "old")
+            side = item.texts.index("new" if number < wins else "old")
             work.submit_annotation(self.engine, person, item.assignment, {"choice": "ab"[side]}, f"key{number}")
 
     def round(self, **options: Any) -> RoundStatus:
@@ -79,7 +79,7 @@ def loop(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Loop:
     def answer(engine: Engine, live: Any, candidate: Any, options: ComparisonOptions) -> Any:
         prompts = promotion.select_held_out_prompts(engine, candidate, options)
         both = (Response("new"), Response("old"))
-        return SimpleNamespace(records=[Example(one.prompt, both, meta=one.meta) for one in prompts])
+        return SimpleNamespace(records=[Example(one.prompt, both) for one in prompts])
 
     created = Loop(tmp_path)
     monkeypatch.setattr("preftune.cli.train.train", created.train)
@@ -248,6 +248,8 @@ def test_the_commands_train_compare_and_roll_back_a_real_model(
     assert len(trained | {one.question for one in formats.read_prompts(file).examples}) == 30 > len(trained)
     assert run(["feedback", "next-round", *words]) == 0
     assert search_items(engine)[0] == 30 - len(trained), "without the judge, annotators get the same answers"
+    assert run(["feedback", "forget", f"u{formats.read_prompts(file).examples[0].question[9:-1]}"]) == 0
+    assert search_items(engine)[0] == 29 - len(trained)
     for command in (["deploy", "round-1"], ["models"], ["rollback"]):
         assert run(["feedback", *command]) == 0
     assert capsys.readouterr().out.endswith("base is live.\n")

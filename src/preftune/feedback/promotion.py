@@ -6,6 +6,7 @@ verdicts are anytime-valid, so cron can ask as often as it likes.
 
 from __future__ import annotations
 
+import json
 import random
 import time
 from collections import defaultdict
@@ -13,12 +14,13 @@ from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from sqlalchemy import Engine, select
 
 from preftune.data import formats
 from preftune.data.formats.identity import hash_json
+from preftune.data.formats.native import to_native_row
 from preftune.data.held_out import TrainingPrompts, read_trained_on
 from preftune.data.records import Example
 from preftune.evaluation.forgetting import describe_forgetting, read_forgetting_result, suggest_forgetting_remedies
@@ -38,6 +40,7 @@ from preftune.feedback.schema import exchanges
 from preftune.feedback.tasks import extend_task
 from preftune.language import plural, t
 from preftune.runs.manifest import read_manifest
+from preftune.utils.durable import write_atomically
 
 if TYPE_CHECKING:
     from preftune.api.compare import ModelAnswers
@@ -268,8 +271,8 @@ def _sample_answers(
         if not prompts:
             return None
         folder.mkdir(exist_ok=True)
-        formats.write(prompts, folder / PROMPTS_FILE)
-        (folder / PROMPTS_FILE).replace(file)
+        rows = [{"prompt": to_native_row(example)["prompt"]} for example in prompts]
+        write_atomically(file, "\n".join(map(json.dumps, rows)).encode())
     return collect_answers(
         [candidate.location, live.location],
         str(file),
@@ -312,18 +315,15 @@ def _create_blind_task(
 ) -> TaskProgress | None:
     """Give annotators the held-out prompts that the two models answer differently."""
     answers = _sample_answers(engine, live, candidate, options)
-    with engine.connect() as connection:
-        logged_ids = set(connection.scalars(select(exchanges.c.id)))
+    origins = {formats.prompt_key(example): example.meta for example in reversed(_load_project_prompts(engine))}
     items = []
     for record in answers.records if answers else ():
         texts = [response.text.strip() or NO_ANSWER for response in record.responses]
         truncated = [number for number, response in enumerate(record.responses) if not response.finished]
-        meta: dict[str, Any] = {"record": record.id, "cut": truncated}
-        if EXCHANGE_KEY in record.meta:
-            if record.meta[EXCHANGE_KEY] not in logged_ids:  # deleted while the models were answering
-                continue
-            meta[EXCHANGE_KEY] = record.meta[EXCHANGE_KEY]
-        if texts[0] != texts[1]:
+        key = formats.prompt_key(record)
+        meta = {"record": record.id, "cut": truncated, **origins.get(key, {})}
+        was_deleted = key not in origins and not options.prompts
+        if texts[0] != texts[1] and not was_deleted:
             items.append(Item(to_stored_prompt(record), [(texts[0], candidate.name), (texts[1], live.name)], meta))
     if not items:
         return None

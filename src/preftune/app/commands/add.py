@@ -248,8 +248,9 @@ def generate(
 ) -> None:
     """Sample answers to your questions from one or two models, for people to compare. An interrupted run resumes."""
     require_packages("sqlalchemy")
-    from preftune.api.compare import sample_answers_to_file, shorten_model_names
+    from preftune.api.compare import shorten_model_names
     from preftune.api.data import read_dataset
+    from preftune.api.grounded import sample_grounded_answers_to_file
     from preftune.data import formats
     from preftune.evaluation.reports import side_by_side
     from preftune.feedback.database import open_database
@@ -274,8 +275,10 @@ def generate(
     engine = open_database(project)
     side_by_side.write_side_by_side(output, names, prompts, finished=False)
     settings = {"n": count, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
+    folder = output / side_by_side.ANSWERS_FOLDER
+    facts = reading.get("facts")
     files = [
-        str(sample_answers_to_file(location, label, prompts, output / side_by_side.ANSWERS_FOLDER, settings, precision))
+        str(sample_grounded_answers_to_file(location, label, prompts, folder, settings, precision, facts))
         for location, label in zip(model, names, strict=True)
     ]
     examples += formats.read(files, on_error="skip").examples

@@ -84,6 +84,7 @@ def deploy(
     engine = open_database(project)
     known = {deployed.name: deployed.location for deployed in deployments.list_models(engine)}
     location, name = (known[model], model) if model in known else _locate_model(model)
+    _require_files(location)
     live = deployments.set_live_model(engine, location, name)
     print_result(t("{name} is live.", live.name))
 
@@ -112,10 +113,21 @@ def _locate_model(model: str) -> tuple[str, str]:
 def rollback(project: Project = PROJECT) -> None:
     """Make the previous model live again. A running server switches to it."""
     require_packages("sqlalchemy")
+    from preftune.feedback import deployments
     from preftune.feedback.database import open_existing_database
-    from preftune.feedback.deployments import roll_back
 
-    print_result(t("{name} is live.", roll_back(open_existing_database(project)).name))
+    engine = open_existing_database(project)
+    live = deployments.get_deployment(engine).live
+    for model in deployments.list_models(engine):
+        if live and model.id == live.previous:
+            _require_files(model.location)
+    print_result(t("{name} is live.", deployments.roll_back(engine, live.id if live else None).name))
+
+
+def _require_files(location: str) -> None:
+    if Path(location).is_absolute() and not Path(location).exists():
+        fix = "Restore them, or choose another model: preftune feedback deploy MODEL"
+        raise UserError("the model's files are gone", where=location, fix=fix)
 
 
 def show_models(project: Project = PROJECT) -> None:
