@@ -107,17 +107,20 @@ class Scripted:
 
 def test_with_facts_it_says_what_they_say_and_names_the_document(tmp_path: Path) -> None:
     (tmp_path / "shop.md").write_text("You can return boots within 30 days.")
-    served = {"tiny": Scripted("Yes, within 30 days."), "other": Scripted("Yes, for", "Yes, for ever.")}
-    api = TestClient(create_api(served, facts=Retriever(tmp_path)), base_url="http://127.0.0.1")  # type: ignore[arg-type]
+    right = "You can return boots within 30 days."
+    served = {
+        "right": Scripted(right),
+        "second try": Scripted("Yes, within 45 days.", right),
+        "wrong": Scripted('{"days": 45}', "Yes, within 45 days.", "Yes, within 60 days."),
+    }
+    facts = Retriever(tmp_path)
+    api = TestClient(create_api(served, facts=facts), base_url="http://127.0.0.1")  # type: ignore[arg-type]
     asked = {"messages": [{"role": "user", "content": "Can I return boots?"}]}
     told = [ask(api, **asked, model=name) for name in served]
-    assert [one["choices"][0]["message"]["content"] for one in told] == [
-        "Yes, within 30 days.",
-        "You can return boots within 30 days.",
-    ]
+    assert [one["choices"][0]["message"]["content"] for one in told] == [right, right, facts.not_known()]
     assert {*told[0]["sources"]} == {"shop.md"}
-    streamed = api.post("/v1/chat/completions", json={**HELLO, **asked, "model": "other", "stream": True}).text
-    assert "for ever" not in streamed and "You can return boots" in streamed
+    streamed = api.post("/v1/chat/completions", json={**HELLO, **asked, "model": "second try", "stream": True}).text
+    assert "45 days" not in streamed and right in streamed
 
 
 def events(response: httpx.Response) -> list[dict]:

@@ -4,25 +4,30 @@ from __future__ import annotations
 
 import subprocess
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 import numpy as np
 
 from preftune.config.judge import EndpointConfig
+from preftune.data.packing.calls import parse_tool_calls
+from preftune.data.packing.template import Tools
 from preftune.data.retrieval import Retriever, message_with_context
 from preftune.errors import UserError
 from preftune.judges.client import ChatClient, parse_endpoint_url
-from preftune.judges.completion import CUT, REFUSED, Reply, strip_reasoning
-from preftune.judges.groundedness import replace_if_ungrounded
+from preftune.judges.completion import CUT, REFUSED, Reply, parse_chat_completion, strip_reasoning
+from preftune.judges.groundedness import RESAMPLE_TEMPERATURE, ground_answer
 from preftune.language import t
 from preftune.serving.process import InferenceProcess
+from preftune.serving.upstream import CHAT_PATH, UpstreamError, UpstreamModel, get_choice_message, join_text_parts
+from preftune.utils.http import iterate_in_background
 
-AnyReply = TypeVar("AnyReply", bound=Reply)
 Turns = Sequence[Mapping[str, str]]
 """A conversation, as turns with `role` and `content`."""
+Resampler = Callable[[int], str]
+"""Returns a new answer to the same conversation, given the number of the attempt."""
 DEFAULT_TEMPERATURE = 0.7
 MAX_NEW_TOKENS = 512
 """The maximum length of an interactive answer, in tokens."""
@@ -46,6 +51,8 @@ class CountedReply(Reply):
 
     prompt_tokens: int = 0
     tokens: int = 0
+    is_fallback: bool = False
+    """Whether the text is the reply for a question that the documents don't answer."""
 
 
 @dataclass(frozen=True)
@@ -79,11 +86,20 @@ class GroundedBackend:
 
     def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
         """See `ChatBackend`. The answer is yielded only when it is complete."""
-        return enforce_groundedness(self.facts, turns, self.model.replies(turns, temperature))
+
+        def resample(attempt: int) -> str:
+            return get_final_reply(self.model, turns, RESAMPLE_TEMPERATURE).text
+
+        return enforce_groundedness(self.facts, turns, self.model.replies(turns, temperature), resample)
 
 
-def enforce_groundedness(facts: Retriever, turns: Turns, replies: Iterator[AnyReply]) -> Iterator[AnyReply]:
-    """Yield the complete answer if the passages support it, otherwise the fallback reply. Tool calls are unchecked."""
+def enforce_groundedness(
+    facts: Retriever, turns: Turns, replies: Iterator[Reply], resample: Resampler | None = None, tools: Tools = ()
+) -> Iterator[CountedReply]:
+    """Yield the complete answer if the passages support it, otherwise a new one that they do, or the fallback reply.
+
+    Calls of `tools` are unchecked.
+    """
     last = None
     for update in replies:
         if isinstance(update, Waiting):
@@ -92,16 +108,18 @@ def enforce_groundedness(facts: Retriever, turns: Turns, replies: Iterator[AnyRe
             last = update
     if last is None:
         return
-    is_tool_call = "tool_call" in last.text or last.text.lstrip().startswith("{")
-    if is_tool_call:
-        yield last
-    else:
-        yield replace(last, text=grounded_answer(facts, turns, last.text))
+    counted = last if isinstance(last, CountedReply) else CountedReply(last.text, last.why)
+    if tools and parse_tool_calls(last.text, tools)[1]:
+        yield counted
+        return
+    checked = ground_answer(facts, [message_with_context(turn) for turn in turns], last.text, resample=resample)
+    why = last.why if checked.outcome == "kept" else ""
+    yield replace(counted, text=checked.text, why=why, is_fallback=checked.outcome == "fallback")
 
 
-def grounded_answer(facts: Retriever, turns: Turns, answer: str) -> str:
+def grounded_answer(facts: Retriever, turns: Turns, answer: str, resample: Resampler | None = None) -> str:
     """Return the text that users receive for `answer`, after the groundedness check."""
-    return replace_if_ungrounded(facts, [message_with_context(turn) for turn in turns], answer)
+    return ground_answer(facts, [message_with_context(turn) for turn in turns], answer, resample=resample).text
 
 
 def get_final_reply(speaker: ChatBackend, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Reply:
@@ -127,14 +145,51 @@ class RemoteModel:
 
     def __init__(self, config: EndpointConfig) -> None:
         self._config = config
+        self._upstream = UpstreamModel(config, config.timeout)
 
     def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
-        """See `ChatBackend`. The answer is yielded in one piece, without the model's reasoning."""
+        """See `ChatBackend`. The model's reasoning is left out."""
+        try:
+            yield from self._stream(turns, temperature)
+        except _NotStreamed:  # the client retries, adapts its settings to the server, and explains errors
+            yield self._request_whole(turns, temperature)
+
+    def _stream(self, turns: Turns, temperature: float) -> Iterator[Reply]:
+        request = {"messages": [*turns], "temperature": temperature}
+        message = {"content": "", "refusal": ""}
+        finish_reason = None
+        shown = ""
+        try:
+            for chunk in iterate_in_background(self._upstream.stream(CHAT_PATH, request)):
+                for choice in chunk["choices"][:1]:
+                    delta = get_choice_message(choice)
+                    message = {name: text + join_text_parts(delta.get(name)) for name, text in message.items()}
+                    finish_reason = choice.get("finish_reason") or finish_reason
+                answer = strip_reasoning(message["content"])
+                if answer != shown and finish_reason is None:
+                    shown = answer
+                    yield Reply(shown)
+        except UpstreamError as error:
+            if shown or error.status == 504:
+                raise
+            raise _NotStreamed from None
+        reply = parse_chat_completion({"choices": [{"message": message, "finish_reason": finish_reason}]})
+        assert reply is not None
+        yield _require_answer(reply, self._config.model)
+
+    def _request_whole(self, turns: Turns, temperature: float) -> Reply:
         client = ChatClient(self._config.model_copy(update={"temperature": temperature}))
-        answer = client.reply(turns)
-        if answer.why not in ("", REFUSED, CUT):
-            raise UserError(t("the model's answer is {why}", t(answer.why)), where=client.shown)
-        yield answer
+        return _require_answer(client.reply(turns), client.shown)
+
+
+class _NotStreamed(Exception):
+    """A streamed request failed before its first word."""
+
+
+def _require_answer(reply: Reply, where: str) -> Reply:
+    if reply.why not in ("", REFUSED, CUT):
+        raise UserError(t("the model's answer is {why}", t(reply.why)), where=where)
+    return reply
 
 
 class LocalModel:
@@ -215,3 +270,13 @@ class LocalModel:
             if LocalModel._process is None or not LocalModel._process.is_running:
                 LocalModel._process = InferenceProcess()
             return LocalModel._process
+
+
+ServedModel = LocalModel | UpstreamModel
+
+
+def open_served_model(location: str, max_batch_size: int | None = None) -> ServedModel:
+    """Return the model that `serve` uses for a folder, a Hub id or `https://host/v1#MODEL`."""
+    if "://" in location:
+        return UpstreamModel(parse_endpoint_url(location, "RUN"))
+    return LocalModel(location, max_batch_size)

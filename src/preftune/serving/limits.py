@@ -13,6 +13,8 @@ from preftune.errors import UserError
 from preftune.language import plural, t
 
 WINDOW_SECONDS = 60.0
+DEFAULT_REQUESTS_PER_MINUTE = 60
+"""The limit per user of `preftune serve`."""
 BUSY_RETRY_SECONDS = 5
 """The suggested wait when the limit is on answers in progress, whose end is unknown."""
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping
-from typing import Annotated, Any
+from collections.abc import Collection, Mapping
+from typing import TYPE_CHECKING, Annotated, Any
 
 import numpy as np
 from pydantic import BaseModel, ConfigDict, Field
@@ -16,8 +16,9 @@ from preftune.data.images import attach_images
 from preftune.data.reasons import RowError, get_reason_meaning
 from preftune.data.records import Example, Response
 from preftune.errors import UserError
-from preftune.judges.classifier import DecoderRewardJudge
-from preftune.judges.judge import Judge, call_judge
+
+if TYPE_CHECKING:
+    from preftune.judges.judge import Judge
 
 DEFAULT_MAX_TOKENS = 16
 """The default `max_tokens` of a text completion, as in OpenAI's API."""
@@ -75,7 +76,7 @@ class SamplingRequest(BaseModel):
     stream: bool | None = None
     stream_options: StreamOptions | None = None
 
-    def require_supported(self) -> None:
+    def require_supported(self, ignored: Collection[str] = ()) -> None:
         """Raise UserError for an unsupported parameter that would change the output."""
         for name, value in (self.model_extra or {}).items():
             is_off = (
@@ -83,7 +84,7 @@ class SamplingRequest(BaseModel):
                 and value == _UNSUPPORTED_DEFAULTS[name]
                 and isinstance(value, bool) == isinstance(_UNSUPPORTED_DEFAULTS[name], bool)
             )
-            if not (value is None or is_off or name in _IGNORED_PARAMETERS):
+            if not (value is None or is_off or name in _IGNORED_PARAMETERS or name in ignored):
                 raise UserError("this setting is not supported", where=name, fix=_UNSUPPORTED_HINT)
 
     def sampling(self, longest: int | None) -> dict[str, Any]:
@@ -171,6 +172,9 @@ class RewardRequest(BaseModel):
 
     def rewards(self, judge: Judge) -> list[float | None]:
         """Return the scores of all responses in order, None where missing. Raises UserError for an invalid record."""
+        from preftune.judges.classifier import DecoderRewardJudge  # imports PyTorch, which a proxy does not need
+        from preftune.judges.judge import call_judge
+
         if self.records is None and isinstance(judge, DecoderRewardJudge):
             scores = judge.score_texts(self.query)
         elif self.records is None:

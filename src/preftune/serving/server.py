@@ -1,34 +1,40 @@
-"""An OpenAI-compatible inference server for trying out trained models. Use vLLM for many concurrent users.
+"""An OpenAI-compatible server for local and upstream models, which can record into a feedback project.
 
 A reward model is served at /get_reward, as in OpenRLHF.
 """
 
 from __future__ import annotations
 
-import json
 import secrets
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from fastapi import FastAPI, Request
+from fastapi import FastAPI, HTTPException, Request
 from fastapi.exceptions import RequestValidationError
-from fastapi.responses import JSONResponse, Response, StreamingResponse
-from starlette.concurrency import iterate_in_threadpool, run_in_threadpool
+from fastapi.responses import JSONResponse, Response
+from starlette.concurrency import run_in_threadpool
 from starlette.middleware.trustedhost import TrustedHostMiddleware
 
-from preftune.data.packing.calls import ParsedToolCall, parse_tool_calls, text_before_tool_calls
-from preftune.data.packing.template import Tools
 from preftune.data.retrieval import Retriever
 from preftune.errors import UserError
-from preftune.judges.completion import CUT, Reply
-from preftune.judges.judge import Judge
+from preftune.judges.groundedness import RESAMPLE_TEMPERATURE
 from preftune.language import t
-from preftune.serving.backends import CountedReply, LocalModel, enforce_groundedness
+from preftune.serving.backends import (
+    BackendFailed,
+    CountedReply,
+    LocalModel,
+    ServedModel,
+    enforce_groundedness,
+)
+from preftune.serving.completions import Call, send_completion
+from preftune.serving.completions import CompletionResponse as CompletionResponse
+from preftune.serving.limits import DEFAULT_REQUESTS_PER_MINUTE, RateLimited, VisitorLimiter
+from preftune.serving.proxy import add_context_to_messages, forward_grounded, forward_request, restore_content
 from preftune.serving.requests import (
     DEFAULT_MAX_TOKENS,
     ChatCompletionRequest,
@@ -36,245 +42,273 @@ from preftune.serving.requests import (
     SamplingRequest,
     TextCompletionRequest,
 )
+from preftune.serving.responses import build_error_response
+from preftune.serving.upstream import CHAT_PATH, TEXT_PATH, UpstreamError, UpstreamModel
+
+if TYPE_CHECKING:  # these import PyTorch or SQLAlchemy, which not every server needs
+    from preftune.judges.judge import Judge
+    from preftune.serving.deployment import LiveModels
+    from preftune.serving.recording import Recorder
 
 ReplyFilter = Callable[[Iterator[CountedReply]], Iterator[CountedReply]]
 """A transformation that is applied to a stream of replies before it is sent."""
-PATHS = "/v1/models, /v1/chat/completions, /v1/completions, /get_reward"
+PATHS = "/v1/models, /v1/chat/completions, /v1/completions, /v1/feedback, /v1/users/USER, /health, /get_reward"
+LIVE = "live"
+"""The model name under which a project's live model is served."""
+USER_HEADER = "x-openwebui-user-id"
+RECORDING_HEADER = "x-preftune-recording"
+MAX_CONCURRENT_PER_USER = 8
+"""A quarter of a batch, so that one user cannot fill it."""
 
 
-@dataclass(frozen=True)
-class CompletionResponse:
-    """A response in progress, in the format of the chat completions API or the text completions API."""
+class UnknownModel(UserError):
+    """No model is served under the requested name."""
 
-    head: Mapping[str, Any]
-    """The fields that the response and each of its stream events start with."""
-    choices: Sequence[Iterator[CountedReply]]
-    """For each choice, a stream of partial replies."""
-    n: int = 1
-    """The number of choices per prompt."""
-    chat: bool = False
-    tools: Tools = ()
-    most_calls: int | None = None
 
-    async def collect(self, request: Request) -> dict[str, Any] | None:
-        """Return the complete response, or None if the client has disconnected."""
-        finished: list[CountedReply] = []
-        for replies in self.choices:
-            async for reply in iterate_in_threadpool(replies):
-                if await request.is_disconnected():
-                    return None
-                last = reply
-            finished.append(last)
-        kind = "chat.completion" if self.chat else "text_completion"
+@dataclass
+class _Service:
+    """The routes that generate, and what they share."""
+
+    models: Mapping[str, ServedModel]
+    facts: Retriever | None
+    recorder: Recorder | None
+    live: LiveModels | None
+    live_names: Sequence[str]
+    rate_limit: int | None
+    limiter: VisitorLimiter = field(init=False)
+
+    def __post_init__(self) -> None:
+        per_minute = DEFAULT_REQUESTS_PER_MINUTE if self.rate_limit is None else self.rate_limit
+        self.limiter = VisitorLimiter(per_minute, MAX_CONCURRENT_PER_USER if per_minute else 0)
+
+    @property
+    def names(self) -> list[str]:
+        return [*dict.fromkeys([*self.live_names, *self.models])]
+
+    def require_model(self, name: str) -> None:
+        if name not in self.names:
+            raise UnknownModel(t("there is no model {name!r}, only {models}", name, ", ".join(self.names)))
+
+    def describe_model(self, name: str) -> dict[str, Any]:
+        description = {"id": name, "object": "model", "created": 0, "owned_by": "preftune"}
+        if self.recorder is not None:
+            description["description"] = self.recorder.notice
+        return description
+
+    @asynccontextmanager
+    async def admit(self, request: Request, asked: SamplingRequest) -> AsyncIterator[tuple[ServedModel, Call]]:
+        """Apply the rate limit, and choose the model."""
+        self.require_model(asked.model)
+        user = _identify_user(request, asked)
+        if self.live is not None and asked.model in self.live_names:
+            name, model = self.live.choose(user)
+        else:
+            name, model = asked.model, self.models[asked.model]
+        head = {"id": f"preftune-{secrets.token_hex(12)}", "created": int(time.time()), "model": name}
+        async with AsyncExitStack() as resources:
+            # Requests without a user or a forwarded address come from the operator's programs, such as a training run.
+            is_visitor = user is not None or "x-forwarded-for" in request.headers
+            if is_visitor or self.rate_limit:
+                address = request.client.host if request.client else ""
+                resources.enter_context(self.limiter.admit(f"user {user}" if user else address))
+            yield model, Call(head, resources)
+
+    async def complete_chat(self, request: Request, asked: ChatCompletionRequest) -> Response:
+        async with self.admit(request, asked) as (model, call):
+            if isinstance(model, UpstreamModel):
+                response = await self._chat_upstream(request, asked, model, call)
+            else:
+                response = await self._chat_locally(request, asked, model, call)
+        if self.recorder is not None and self._is_recorded(asked):
+            response.headers[RECORDING_HEADER] = f"retention-days={self.recorder.retention_days}"
+        return response
+
+    async def complete_text(self, request: Request, asked: TextCompletionRequest) -> Response:
+        async with self.admit(request, asked) as (model, call):
+            if isinstance(model, UpstreamModel):
+                return await forward_request(model, TEXT_PATH, await request.json(), call)
+            asked.require_supported()
+            prompts = [asked.prompt] if isinstance(asked.prompt, str) else asked.prompt
+            sampling = asked.sampling(asked.max_tokens or DEFAULT_MAX_TOKENS)
+            numbers = range(asked.n or 1)
+            choices = [model.answers(prompt, **sampling, number=number) for prompt in prompts for number in numbers]
+            return await send_completion(request, asked, call, choices)
+
+    async def _chat_upstream(
+        self, request: Request, asked: ChatCompletionRequest, model: UpstreamModel, call: Call
+    ) -> Response:
+        body = await request.json()
+        if self.facts is None:
+            self._record(request, asked, call, asked.messages)
+            return await forward_request(model, CHAT_PATH, body, call)
+        turns, call.head["sources"] = await run_in_threadpool(add_context_to_messages, self.facts, asked.messages)
+        self._record(request, asked, call, [restore_content(turn) for turn in turns])
+        return await forward_grounded(model, body, call, self.facts, turns)
+
+    async def _chat_locally(
+        self, request: Request, asked: ChatCompletionRequest, model: LocalModel, call: Call
+    ) -> Response:
+        asked.require_supported(ignored={"store"} if self.recorder is not None else ())
+        tools = asked.allowed_tools()
+        sampling = asked.sampling(asked.max_completion_tokens or asked.max_tokens)
+        turns = await run_in_threadpool(asked.turns)
+        if self.facts is not None:
+            turns, call.head["sources"] = await run_in_threadpool(self.facts.add_context_to_json, turns)
+        self._record(request, asked, call, turns)
+        count = asked.n or 1
+
+        def resample(number: int, attempt: int) -> str:
+            settings = {**sampling, "temperature": RESAMPLE_TEMPERATURE, "number": attempt * count + number}
+            *_, last = model.answers(turns, **settings)
+            return last.text
+
         choices = []
-        for index, reply in enumerate(finished):
-            text, calls = self._split_tool_calls(reply)
-            choices.append(self._choice(index, self._content(text, calls), self._finish_reason(reply)))
-        return {**self.head, "object": kind, "choices": choices, "usage": self._usage(finished)}
+        for number in range(count):
+            replies = model.answers(turns, **sampling, number=number, tools=tools)
+            if self.facts is not None:
+                replies = enforce_groundedness(self.facts, turns, replies, partial(resample, number), tools)
+            choices.append(replies)
+        most_calls = 1 if asked.parallel_tool_calls is False else None
+        return await send_completion(request, asked, call, choices, chat=True, tools=tools, most_calls=most_calls)
 
-    def events(self, *, usage: bool) -> Iterator[str]:
-        """Stream the response as server-sent events. With `usage`, a final event has the token counts."""
-        head = {**self.head, "object": "chat.completion.chunk" if self.chat else "text_completion"}
-        if usage:
-            head["usage"] = None
-        empty_delta: dict[str, Any] = {"delta": {}} if self.chat else {"text": ""}
+    def _is_recorded(self, asked: SamplingRequest) -> bool:
+        return (asked.model_extra or {}).get("store") is not False
 
-        def format_event(choices: list[dict[str, Any]], **fields: Any) -> str:
-            return f"data: {json.dumps({**head, 'choices': choices, **fields})}\n\n"
-
-        finished: list[CountedReply] = []
-        try:
-            for index, replies in enumerate(self.choices):
-                for delta in self._deltas(replies, finished):
-                    yield format_event([self._choice(index, delta)])
-                yield format_event([self._choice(index, empty_delta, self._finish_reason(finished[-1]))])
-            if usage:
-                yield format_event([], usage=self._usage(finished))
-        except UserError as error:  # the status code has already been sent
-            yield f"data: {json.dumps(_error_body(str(error)))}\n\n"
-        yield "data: [DONE]\n\n"
-
-    def _deltas(self, replies: Iterator[CountedReply], finished: list[CountedReply]) -> Iterator[dict[str, Any]]:
-        """Yield the deltas of one choice, and append its final reply to `finished`.
-
-        Text that may be a tool call is held back until the reply is complete.
-        """
-        sent = ""
-        last = CountedReply("")
-        if self.chat:
-            yield {"delta": {"role": "assistant", "content": ""}}
-        for last in replies:
-            text = text_before_tool_calls(last.text) if self.tools else last.text
-            if text.startswith(sent) and len(text) > len(sent):
-                yield self._text_delta(text[len(sent) :])
-                sent = text
-        finished.append(last)
-        text, calls = self._split_tool_calls(last)
-        if text.startswith(sent) and len(text) > len(sent):
-            yield self._text_delta(text[len(sent) :])
-        for index, call in enumerate(calls):
-            yield {"delta": {"tool_calls": [{"index": index, **_tool_call_json(call)}]}}
-
-    def _text_delta(self, text: str) -> dict[str, Any]:
-        if self.chat:
-            return {"delta": {"content": text}}
-        return {"text": text}
-
-    def _split_tool_calls(self, reply: Reply) -> tuple[str, list[ParsedToolCall]]:
-        """Split a reply into its text and its tool calls."""
-        if not self.tools:
-            return reply.text, []
-        text, calls = parse_tool_calls(reply.text, self.tools)
-        return text, calls[: self.most_calls]
-
-    def _content(self, text: str, calls: Sequence[ParsedToolCall]) -> dict[str, Any]:
-        if not self.chat:
-            return {"text": text}
-        if not calls:
-            return {"message": {"role": "assistant", "content": text}}
-        tool_calls = [_tool_call_json(call) for call in calls]
-        return {"message": {"role": "assistant", "content": text or None, "tool_calls": tool_calls}}
-
-    def _choice(self, index: int, content: dict[str, Any], finish: str | None = None) -> dict[str, Any]:
-        return {"index": index, **content, "finish_reason": finish, "logprobs": None}
-
-    def _finish_reason(self, reply: Reply) -> str:
-        if reply.why == CUT:
-            return "length"
-        _, calls = self._split_tool_calls(reply)
-        return "tool_calls" if calls else "stop"
-
-    def _usage(self, finished: Sequence[CountedReply]) -> dict[str, int]:
-        """Count the tokens of all choices, and of each prompt once."""
-        prompt_tokens = sum(reply.prompt_tokens for reply in finished[:: self.n])
-        completion_tokens = sum(reply.tokens for reply in finished)
-        return {
-            "prompt_tokens": prompt_tokens,
-            "completion_tokens": completion_tokens,
-            "total_tokens": prompt_tokens + completion_tokens,
-        }
+    def _record(self, request: Request, asked: SamplingRequest, call: Call, turns: Sequence[Mapping[str, Any]]) -> None:
+        """Have the call's answers recorded, unless recording is off or the request opts out."""
+        if self.recorder is None or not self._is_recorded(asked):
+            return
+        metadata = (asked.model_extra or {}).get("metadata")
+        regenerates = metadata.get("regenerates") if isinstance(metadata, Mapping) else None
+        call.on_answer = partial(
+            self.recorder.record_answer,
+            call.head["id"],
+            turns=turns,
+            model=call.head["model"],
+            end_user=_identify_user(request, asked),
+            sources=call.head.get("sources", ()),
+            regenerates=str(regenerates) if regenerates else None,
+        )
 
 
-def create_api(models: Mapping[str, LocalModel], judge: Judge | None = None, facts: Retriever | None = None) -> FastAPI:
+def _identify_user(request: Request, asked: SamplingRequest) -> str | None:
+    """Return the end user's id, as the calling application gives it."""
+    extra = asked.model_extra or {}
+    user = extra.get("user") or extra.get("safety_identifier") or request.headers.get(USER_HEADER)
+    if isinstance(user, Mapping):
+        user = user.get("id")
+    return str(user) if user else None
+
+
+def create_api(
+    models: Mapping[str, ServedModel],
+    judge: Judge | None = None,
+    facts: Retriever | None = None,
+    *,
+    recorder: Recorder | None = None,
+    live: LiveModels | None = None,
+    live_names: Sequence[str] = (LIVE,),
+    rate_limit: int | None = None,
+) -> FastAPI:
     """Create a server for `models`, keyed by the names that requests use, and for the rewards of `judge`.
 
-    With `facts`, chat requests use retrieval (RAG) and a groundedness check. Only requests to localhost are accepted.
+    With `facts`, chat requests use retrieval (RAG) and a groundedness check. `recorder` records chats and takes
+    feedback. Requests for `live_names` go to the models of `live`. `rate_limit` is in requests per user and minute, and
+    0 is off; the default applies only to requests that identify a visitor. Only requests to localhost are accepted.
     """
-    api = FastAPI(title="Preftune", docs_url=None, redoc_url=None, openapi_url=None)
+
+    @asynccontextmanager
+    async def close_at_shutdown(api: FastAPI) -> AsyncIterator[None]:
+        yield
+        for part in (live, recorder):
+            if part is not None:
+                await run_in_threadpool(part.close)
+
+    api = FastAPI(title="Preftune", docs_url=None, redoc_url=None, openapi_url=None, lifespan=close_at_shutdown)
     api.add_middleware(TrustedHostMiddleware, allowed_hosts=["127.0.0.1", "localhost", "[::1]"])
     _add_error_handlers(api)
+    service = _Service(models, facts, recorder, live, live_names if live is not None else (), rate_limit)
+    api.post("/v1/chat/completions")(service.complete_chat)
+    api.post("/v1/completions")(service.complete_text)
+    _add_status_routes(api, service)
+    _add_recording_routes(api, recorder)
     judge_lock = threading.Lock()
-
-    @api.get("/v1/models")
-    def list_models() -> dict[str, Any]:
-        return {"object": "list", "data": [_describe_model(name) for name in models]}
-
-    @api.get("/v1/models/{name}")
-    def get_model(name: str) -> Response:
-        if name not in models:
-            return _unknown_model_response(name, models)
-        return JSONResponse(_describe_model(name))
-
-    @api.post("/v1/chat/completions")
-    async def complete_chat(request: Request, asked: ChatCompletionRequest) -> Response:
-        asked.require_supported()
-        max_tokens = asked.max_completion_tokens or asked.max_tokens
-        max_calls = 1 if asked.parallel_tool_calls is False else None
-        turns = asked.turns()
-        extra_fields: dict[str, Any] = {}
-        check: ReplyFilter = iter
-        if facts is not None:
-            turns, extra_fields["sources"] = facts.add_context_to_json(turns)
-            check = partial(enforce_groundedness, facts, turns)
-        options = {"chat": True, "tools": asked.allowed_tools(), "most_calls": max_calls}
-        return await _complete(models, request, asked, [turns], max_tokens, extra_fields, check, **options)
 
     @api.post("/get_reward")
     def get_reward(asked: RewardRequest) -> Response:
         if judge is None:
-            return _error_response(t("there is no reward model here"), 404)
+            return build_error_response(t("there is no reward model here"), 404)
         with judge_lock:  # one request at a time, since all models share the processor
             return JSONResponse({"rewards": asked.rewards(judge)})
 
-    @api.post("/v1/completions")
-    async def complete_text(request: Request, asked: TextCompletionRequest) -> Response:
-        asked.require_supported()
-        prompts = [asked.prompt] if isinstance(asked.prompt, str) else asked.prompt
-        return await _complete(models, request, asked, prompts, asked.max_tokens or DEFAULT_MAX_TOKENS)
-
     return api
+
+
+def _add_status_routes(api: FastAPI, service: _Service) -> None:
+    @api.get("/v1/models")
+    async def list_models() -> dict[str, Any]:
+        return {"object": "list", "data": [service.describe_model(name) for name in service.names]}
+
+    @api.get("/v1/models/{name:path}")
+    async def get_model(name: str) -> dict[str, Any]:
+        service.require_model(name)
+        return service.describe_model(name)
+
+    @api.get("/health")
+    async def report_health() -> dict[str, Any]:
+        health: dict[str, Any] = {"requests_per_minute": service.limiter.per_minute, "recording": None}
+        if service.recorder is not None:
+            health["recording"] = {"retention_days": service.recorder.retention_days, **service.recorder.counts}
+        if service.live is not None:
+            deployment = service.live.deployment
+            health["live"] = deployment.live and deployment.live.name
+            health["candidate"] = deployment.candidate and deployment.candidate.name
+            health["errors"] = service.live.errors
+        return health
+
+
+def _add_recording_routes(api: FastAPI, recorder: Recorder | None) -> None:
+    if recorder is not None:
+        from preftune.serving.feedback_routes import add_feedback_routes
+
+        add_feedback_routes(api, recorder)
+        return
+
+    @api.post("/v1/feedback")
+    @api.delete("/v1/users/{user:path}")
+    async def refuse_without_recording() -> Response:
+        error = UserError("this server records nothing", fix="Start it with --record PROJECT.")
+        return build_error_response(str(error), 404, code="not_recording")
 
 
 def _add_error_handlers(api: FastAPI) -> None:
     """Report errors in OpenAI's format."""
 
     @api.exception_handler(UserError)
-    def handle_user_error(request: Request, error: UserError) -> Response:
-        return _error_response(str(error), 400, param=error.where or None)
+    async def handle_user_error(request: Request, error: UserError) -> Response:
+        text = str(error)
+        if isinstance(error, RateLimited):
+            return build_error_response(text, 429, code="rate_limit_exceeded", retry_after=error.retry_after)
+        if isinstance(error, UpstreamError):
+            return build_error_response(text, error.status, code="upstream_error", retry_after=error.retry_after)
+        if isinstance(error, UnknownModel):
+            return build_error_response(text, 404, param="model", code="model_not_found")
+        if isinstance(error, BackendFailed):
+            return build_error_response(text, 503)
+        return build_error_response(text, 400, param=error.where or None)
 
     @api.exception_handler(RequestValidationError)
-    def handle_validation_error(request: Request, error: RequestValidationError) -> Response:
+    async def handle_validation_error(request: Request, error: RequestValidationError) -> Response:
         first = error.errors()[0]
-        location = [str(part) for part in first["loc"][1:]] or ["body"]
-        return _error_response(f"{'.'.join(location)}: {first['msg']}", 400, param=location[0])
+        location = [str(part) for part in first["loc"][1:]]
+        if not location or first["type"] == "json_invalid":
+            location = ["body"]
+        return build_error_response(f"{'.'.join(location)}: {first['msg']}", 400, param=location[0])
+
+    @api.exception_handler(HTTPException)
+    async def handle_http_error(request: Request, error: HTTPException) -> Response:
+        return build_error_response(error.detail, error.status_code)
 
     @api.exception_handler(404)
-    def handle_not_found(request: Request, error: Exception) -> Response:
-        return _error_response(t("there is no {path} here, only {others}", request.url.path, PATHS), 404)
-
-
-async def _complete(
-    models: Mapping[str, LocalModel],
-    request: Request,
-    body: SamplingRequest,
-    prompts: Sequence[Any],
-    max_tokens: int | None,
-    extra_fields: Mapping[str, Any] = {},
-    check: ReplyFilter = iter,
-    **options: Any,
-) -> Response:
-    """Generate the choices for each prompt, and return them at once or streamed. `options` go to the response."""
-    if body.model not in models:
-        return _unknown_model_response(body.model, models)
-    model = models[body.model]
-    sampling = body.sampling(max_tokens)
-    n = body.n or 1
-    streams = []
-    for prompt in prompts:
-        for number in range(n):
-            streams.append(check(model.answers(prompt, **sampling, number=number, tools=options.get("tools", ()))))
-    head = {"id": f"preftune-{secrets.token_hex(12)}", "created": int(time.time()), "model": body.model, **extra_fields}
-    if not body.stream:
-        content = await CompletionResponse(head, streams, n, **options).collect(request)
-        if content is None:
-            return Response(status_code=499)
-        return JSONResponse(content)
-    # Wait for the first reply, so that an invalid prompt gets an error status before the stream starts.
-    first, *rest = streams
-    first_reply = await run_in_threadpool(next, first)
-    usage = body.stream_options is not None and body.stream_options.include_usage
-    events = CompletionResponse(head, [chain([first_reply], first), *rest], n, **options).events(usage=usage)
-    return StreamingResponse(events, media_type="text/event-stream")
-
-
-def _describe_model(name: str) -> dict[str, Any]:
-    return {"id": name, "object": "model", "created": 0, "owned_by": "preftune"}
-
-
-def _unknown_model_response(name: str, models: Mapping[str, LocalModel]) -> Response:
-    message = t("there is no model {name!r}, only {models}", name, ", ".join(models))
-    return _error_response(message, 404, param="model", code="model_not_found")
-
-
-def _tool_call_json(call: ParsedToolCall) -> dict[str, Any]:
-    """Convert a tool call to OpenAI's format. Mistral's chat template accepts only ids of nine characters."""
-    function = {"name": call.name, "arguments": json.dumps(call.arguments, ensure_ascii=False)}
-    return {"id": f"call{secrets.token_hex(3)[:5]}", "type": "function", "function": function}
-
-
-def _error_body(text: str, param: str | None = None, code: str | None = None) -> dict[str, Any]:
-    return {"error": {"message": text, "type": "invalid_request_error", "param": param, "code": code}}
-
-
-def _error_response(text: str, status: int, *, param: str | None = None, code: str | None = None) -> Response:
-    return JSONResponse(_error_body(text, param, code), status)
+    async def handle_not_found(request: Request, error: Exception) -> Response:
+        return build_error_response(t("there is no {path} here, only {others}", request.url.path, PATHS), 404)

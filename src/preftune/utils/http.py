@@ -9,11 +9,11 @@ import math
 import os
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import AsyncGenerator, Iterator, Mapping
 from concurrent.futures import wait
 from email.utils import parsedate_to_datetime
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import httpx2
@@ -30,6 +30,7 @@ MAX_BACKOFF = 60.0
 """The longest delay in seconds between retries, unless the server sends Retry-After."""
 CONNECT_TIMEOUT = 30.0
 """Seconds allowed for connecting."""
+Item = TypeVar("Item")
 
 
 def _hide_secrets(record: logging.LogRecord) -> bool:
@@ -76,6 +77,44 @@ def _background_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
+def iterate_in_background(items: AsyncGenerator[Item, None]) -> Iterator[Item]:
+    """Iterate over a streamed request from ordinary code. Closing the iterator ends the request."""
+
+    async def get_next() -> Item | None:
+        return await anext(items, None)
+
+    loop = _background_loop()
+    try:
+        while (item := asyncio.run_coroutine_threadsafe(get_next(), loop).result()) is not None:
+            yield item
+    finally:
+        asyncio.run_coroutine_threadsafe(items.aclose(), loop)
+
+
+def create_async_client(address: str, *, public: bool = False) -> httpx2.AsyncClient:
+    """Create the connection pool of an `HttpClient`, or for code that has its own event loop."""
+    socket = None if "://" in address else address.removeprefix("unix:")
+    host = urlsplit(address).hostname or ""
+    # No keep-alive for a private server, because vLLM may be restarted.
+    limits = httpx2.Limits(max_connections=None, max_keepalive_connections=20 if public else 0)
+    try:
+        return httpx2.AsyncClient(
+            base_url="http://localhost" if socket else address,
+            transport=httpx2.AsyncHTTPTransport(uds=socket, limits=limits) if socket else None,
+            verify=httpx2.create_ssl_context(),
+            trust_env=public and host not in ("localhost", "::1") and not host.startswith("127."),
+            limits=limits,
+        )
+    except (ImportError, ValueError, httpx2.InvalidURL) as error:
+        if isinstance(error, ImportError):
+            what = "a SOCKS proxy needs the package socksio"
+            fix = "Run `pip install socksio`."
+        else:
+            what = t("this proxy cannot be used: {error}", without_secrets(str(error)))
+            fix = "Correct it."
+        raise UserError(what, where="HTTPS_PROXY, HTTP_PROXY or ALL_PROXY", fix=fix) from None
+
+
 class HttpClient:
     """A thread-safe client for the server at `address`: a URL, or a Unix socket as a path or unix:PATH.
 
@@ -84,28 +123,9 @@ class HttpClient:
     """
 
     def __init__(self, address: str, *, public: bool = False, longest: float = math.inf) -> None:
-        socket = None if "://" in address else address.removeprefix("unix:")
         self._public = public
         self._longest = longest
-        host = urlsplit(address).hostname or ""
-        # No keep-alive for a private server, because vLLM may be restarted.
-        limits = httpx2.Limits(max_connections=None, max_keepalive_connections=20 if public else 0)
-        try:
-            self._client = httpx2.AsyncClient(
-                base_url="http://localhost" if socket else address,
-                transport=httpx2.AsyncHTTPTransport(uds=socket, limits=limits) if socket else None,
-                verify=httpx2.create_ssl_context(),
-                trust_env=public and host not in ("localhost", "::1") and not host.startswith("127."),
-                limits=limits,
-            )
-        except (ImportError, ValueError, httpx2.InvalidURL) as error:
-            if isinstance(error, ImportError):
-                what = "a SOCKS proxy needs the package socksio"
-                fix = "Run `pip install socksio`."
-            else:
-                what = t("this proxy cannot be used: {error}", without_secrets(str(error)))
-                fix = "Correct it."
-            raise UserError(what, where="HTTPS_PROXY, HTTP_PROXY or ALL_PROXY", fix=fix) from None
+        self._client = create_async_client(address, public=public)
 
     def send(
         self,
@@ -132,8 +152,8 @@ class HttpClient:
             raise RequestTimedOut(t("no complete answer within {seconds:g} s", timeout)) from None
         except httpx2.HTTPError as error:
             if isinstance(error, (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.ProxyError)):
-                raise ConnectionFailed(_describe_root_cause(error)) from None
-            raise RequestFailed(_describe_root_cause(error)) from None
+                raise ConnectionFailed(describe_root_cause(error)) from None
+            raise RequestFailed(describe_root_cause(error)) from None
         finally:
             request.cancel()
 
@@ -196,7 +216,7 @@ def parse_retry_after(headers: Mapping[str, str]) -> float | None:
         return None
 
 
-def _describe_root_cause(error: BaseException) -> str:
+def describe_root_cause(error: BaseException) -> str:
     """Describe the root cause, because the library's message may be empty."""
     while cause := error.__cause__ or error.__context__:
         error = cause
