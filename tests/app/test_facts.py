@@ -189,15 +189,15 @@ def test_who_tries_a_model_sees_what_it_read(
         ("shop.md", b"# Repairs\n\nA repair takes ten days.\n\n# Returns\n\n" + b"You can return boots. " * 30),
     )
     page = admin.post("/try", data={"run": "mine", "message": "How much is the Pico?"}).text
-    assert page.count("249 euros") >= 2 and page.count("It read: prices.csv<") == 2
+    assert page.count("249 euros") >= 2 and page.count("Sources: prices.csv<") == 2
     page = admin.post("/try", data={**remembered(page), "message": "How many days does a repair take?"}).text
-    assert page.count("It read: shop.md<") == 2 and "ten days" in page
+    assert page.count("Sources: shop.md<") == 2 and "ten days" in page
     invents = {
         **remembered(page),
         "answers": json.dumps([{"text": "It takes ten days."}, {"text": "It takes 99 days."}]),
     }
     page_after = admin.post("/try", data=invents).text
-    assert page_after.count("elsewhere reads what the documents say: A repair takes ten days.") == 1
+    assert page_after.count("The documents do not support this answer") == 1
     admin.post("/try/better", data={**remembered(page), "chosen": "1"})
     with engine.connect() as connection:
         prompt = connection.scalars(select(items.c.prompt)).one()

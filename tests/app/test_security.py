@@ -28,6 +28,8 @@ OPEN = {
     "/shared/{token}/chart.csv",
     "/team/{token}",
     "/team/{token}/words",
+    "/team/{token}/feedback",
+    "/team/{token}/forget",
 }
 """What people reach who are not signed in."""
 RESPONSES = {"pair": 2, "rank": 3, "rate": 2, "steps": 1, "spans": 1, "write": 0, "edit": 1}

@@ -23,7 +23,9 @@ from preftune.app import (
     documents,
     download,
     generate,
+    inbox,
     items,
+    live,
     project,
     questions,
     results,
@@ -45,6 +47,7 @@ from preftune.app.security import API_PREFIX, SECURITY_HEADERS, RateLimiter, Sec
 from preftune.errors import UserError
 from preftune.feedback import people
 from preftune.feedback.database import get_secret_key
+from preftune.serving.limits import RateLimited
 
 if TYPE_CHECKING:
     from preftune.serving.backends import ChatBackend
@@ -95,7 +98,8 @@ def create_app(
     state.command = command
     state.api_requests = RateLimiter(600, 60)
     state.only_judging = only_judging
-    state.queue = team.VisitorQueue()
+    state.team_limits = team.TeamLimits()
+    state.last_expiry = 0.0
     state.name = name
     state.projects = None
     if projects is not None and not projects.alone:
@@ -117,6 +121,7 @@ def _add_routes(app: FastAPI, only_judging: bool, may_train: bool) -> None:
     if not only_judging:
         parts += [accounts, people_pages, api, project, items, results, training_runs]
         parts += [project_list, compare, download, team, try_model, generate, upload, documents, questions, tasks]
+        parts += [inbox, live]
         if may_train:
             parts.append(training)
     routes = [*accounts.public_router.routes, *results.public_router.routes, *team.public_router.routes]
@@ -139,6 +144,12 @@ def _add_error_handlers(app: FastAPI, engine: Engine, only_judging: bool) -> Non
     @app.exception_handler(UserError)
     def handle_user_error(request: Request, error: UserError) -> Response:
         return explain(request, 400, error.what, error.fix, error.where)
+
+    @app.exception_handler(RateLimited)
+    def handle_rate_limit(request: Request, error: RateLimited) -> Response:
+        response = explain(request, 429, error.what, error.fix)
+        response.headers["Retry-After"] = str(error.retry_after)
+        return response
 
     @app.exception_handler(HTTPException)
     def handle_http_error(request: Request, error: HTTPException) -> Response:

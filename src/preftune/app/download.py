@@ -17,6 +17,7 @@ from preftune.app import model_choices
 from preftune.app.accounts import FormText, JobStarter, Reader, get_engine, record_event, redirect, render_response
 from preftune.app.people import external_url, get_network_state, render_qr_code
 from preftune.app.team import get_team_page
+from preftune.feedback.deployments import get_deployment
 from preftune.launch import background
 from preftune.launch.background import JOB_FILE
 from preftune.runs.directory import FINAL
@@ -75,17 +76,22 @@ def _total_size(model: Path, part: str) -> int:
 
 
 def _team_page_context(request: Request, run: str) -> dict[str, Any]:
-    """Return the template context for the team chat: its link, a QR code, and the model if it is from another run."""
+    """Return the template context for the team chat: its link, a QR code, and the live model if it is another."""
+    runs = request.app.state.runs
     page = get_team_page(get_engine(request))
+    live = get_deployment(get_engine(request)).live
+    other = ""
+    if live and Path(live.location) != (runs / run / FINAL).resolve():
+        other = model_choices.model_title(runs, live.name)
+    elif not live and page and page.run != run:
+        other = model_choices.model_title(runs, page.run)
     if page is None:
-        return {"team": None}
+        return {"team": None, "other": other}
     address, is_reachable = external_url(request, f"/team/{page.token}", get_network_state(request))
-    team = {"address": address, "opens": is_reachable, "code": None, "other": ""}
+    team = {"address": address, "opens": is_reachable, "code": None}
     if is_reachable:
         team["code"] = render_qr_code(address)
-    if page.run != run:
-        team["other"] = model_choices.model_title(request.app.state.runs, page.run)
-    return {"team": team}
+    return {"team": team, "other": other}
 
 
 @router.get("/model.zip")

@@ -77,6 +77,14 @@ def require_run_with_model(runs: Path, name: str) -> tuple[Path, RunManifest]:
     return runs / run_entry.name, run_entry.run
 
 
+def locate_chat_model(runs: Path, name: str) -> str:
+    """Return the absolute path of a run's model. Raises UserError unless it is a language model."""
+    folder, _ = require_run_with_model(runs, name)
+    if detect_model_kind(folder) != "answers":
+        raise UserError("this model scores answers and writes none", where=name)
+    return str((folder / FINAL).resolve())
+
+
 def create_unique_folder(runs: Path, title: str) -> Path:
     """Create a folder for a run or another job, named after its title and numbered if that name is taken."""
     name = re.sub(r"[^\w.-]+", "-", title.strip()[:60].lower()).strip(".-") or "model"

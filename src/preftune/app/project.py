@@ -17,6 +17,8 @@ from preftune.app.training import find_last_training, prefetch_estimate, trainin
 from preftune.feedback import stored_items
 from preftune.feedback.database import get_project_id
 from preftune.feedback.dates import format_date
+from preftune.feedback.deployments import get_deployment
+from preftune.feedback.inbox import count_inbox
 from preftune.feedback.people import Person, count_annotators
 from preftune.feedback.progress import (
     TaskProgress,
@@ -48,7 +50,9 @@ def show_project(request: Request, person: Reader) -> Response:
     addresses: set[str] = request.app.state.addresses
     tasks = get_task_progress(engine)
     if not tasks and "/begin" in addresses and person.role == "admin":
-        return redirect("/begin")
+        if get_deployment(engine).live:  # all its feedback comes from users
+            return redirect("/live")
+        return redirect("/inbox" if count_inbox(engine)["all"] else "/begin")
     joined, invited = count_annotators(engine)
     state = load_project_state(request.app.state, tasks, joined + invited)
     steps = {name: address for name, address in STEP_PAGES.items() if address in addresses}
@@ -89,6 +93,7 @@ def show_project(request: Request, person: Reader) -> Response:
         most=max(count for _, count in current_pace.days),
         written=format_date,
         doubts=doubts,
+        to_review=count_inbox(engine)["open"] if person.role == "admin" else 0,
         second_half=describe_second_half(state.held_out),
         projects=request.app.state.projects,
         soonest=soonest,

@@ -203,6 +203,8 @@ NAVIGATION = (
     NavigationEntry("/mine", "My votes", ANNOTATOR_ROLES),
     NavigationEntry("/admin", "Results", OVERVIEW_ROLES, ("/summary",)),
     NavigationEntry("/runs", "Models", OVERVIEW_ROLES, ("/train", "/compare", "/try", "/take")),
+    NavigationEntry("/live", "Live", ("admin",)),
+    NavigationEntry("/inbox", "Inbox", ("admin",)),
 )
 """In workflow order."""
 

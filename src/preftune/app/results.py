@@ -26,6 +26,7 @@ from preftune.app.security import SECURITY_HEADERS
 from preftune.evaluation.reports.side_by_side import highlight_differences
 from preftune.feedback import links
 from preftune.feedback.database import is_small_project, run_in_worker, start_in_worker
+from preftune.feedback.deployments import count_thumbs_by_model
 from preftune.feedback.export import escape_csv_cell, write_annotation_table, write_records
 from preftune.feedback.guidelines import has_any_guideline_changed
 from preftune.feedback.models import ModelMean, find_tasks_without_model_names, set_model_names
@@ -83,12 +84,19 @@ def show_results(request: Request, person: Reader, task: OptionalTaskId = None) 
         computed=results.computed,
         judged=[tasks[task_id] for task_id in results.tasks if task_id in tasks],
         tables=_tabulate_means(report.means),
+        user_thumbs={} if task else _count_user_thumbs(request),
         unnamed=without_names,
         headings=headings,
         addresses=request.app.state.addresses,
         changed_guideline=has_any_guideline_changed(get_engine(request)),
         excel=find_spec("xlsxwriter") is not None,
     )
+
+
+def _count_user_thumbs(request: Request) -> dict[str, tuple[int, int, int]]:
+    """Return the answers, thumbs up and thumbs down of each model that end users have rated."""
+    counts = count_thumbs_by_model(get_engine(request))
+    return {model: (answers, up, down) for model, (answers, up, down) in counts.items() if up or down}
 
 
 def _render_wait_page(request: Request, person: Person | None) -> HTMLResponse:

@@ -25,6 +25,7 @@ from preftune.evaluation.reports.images import read_compared_images, read_thumbn
 from preftune.feedback import images
 from preftune.feedback.annotation_rows import count_invalidated_annotations, summarize_annotations_by_task
 from preftune.feedback.database import get_project_id
+from preftune.feedback.deployments import get_deployment
 from preftune.feedback.new_items import IMAGE_COMPARISON_PREFIX, Item
 from preftune.feedback.tasks import extend_task
 from preftune.language import t, use_language
@@ -197,12 +198,20 @@ def apply_run_action(
         raise HTTPException(403, "This server starts no trainings.")
     entry = _require_run(request, run)
     if action == "delete":
+        _require_not_serving(request, entry)
         _delete_companion_jobs(request, run)
     perform(entry)
     record_event(request, person, event, {"run": run})
     if action == "delete":
         return redirect("/runs")
     return redirect(f"/runs/view?run={quote(run)}")
+
+
+def _require_not_serving(request: Request, entry: RunEntry) -> None:
+    deployment = get_deployment(get_engine(request))
+    for model in filter(None, (deployment.live, deployment.candidate)):
+        if Path(model.location).is_relative_to(entry.folder.resolve()):
+            raise UserError("this model is live or a candidate", fix="Replace or reject it on the Live page first.")
 
 
 def _delete_companion_jobs(request: Request, run: str) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Annotated, Literal
 from urllib.parse import quote
@@ -111,12 +110,11 @@ FormConversation = Annotated[Conversation, Depends(parse_conversation)]
 
 def get_before_after_backends(request: Request, run: str) -> list[tuple[str, ChatBackend]]:
     """Return the names and backends of the models from before and after training."""
-    folder, manifest = model_choices.require_run_with_model(request.app.state.runs, run)
-    if model_choices.detect_model_kind(folder) != "answers":
-        raise UserError("this model scores answers and writes none", where=run)
+    _, manifest = model_choices.require_run_with_model(request.app.state.runs, run)
+    new = model_choices.locate_chat_model(request.app.state.runs, run)
     old = str(manifest.config["model"])
     short = old.rstrip("/").removesuffix(f"/{FINAL}").rpartition("/")[2]
-    return [(short, get_backend(old)[1]), (run, get_backend(str(folder / FINAL))[1])]
+    return [(short, get_backend(old)[1]), (run, get_backend(new)[1])]
 
 
 @router.get("")
@@ -180,28 +178,19 @@ def complete_conversation(request: Request, talk: Conversation, speakers: Sequen
     )
 
 
-def stream_answers(
-    request: Request,
-    talk: Conversation,
-    speakers: Callable[[], Sequence[ChatBackend]],
-    turn: AbstractContextManager[None] | None = None,
-) -> Response:
-    """Stream the answers as JSON Lines. Each line has a model's index and its answer so far, or what it waits for.
-
-    If `turn` is given, generation runs inside that context manager, which may reject the request.
-    """
+def stream_answers(request: Request, talk: Conversation, speakers: Callable[[], Sequence[ChatBackend]]) -> Response:
+    """Stream the answers as JSON Lines. Each has a model's index, and its answer so far or what it waits for."""
 
     def lines() -> Iterator[str]:
         try:
-            with turn or nullcontext():
-                prompt, sources = _build_prompt(request, talk)
-                for side, backend in enumerate(speakers()):
-                    for update in backend.replies(prompt, talk.temperature):
-                        if isinstance(update, Waiting):
-                            line = {"waiting": update.doing}
-                        else:
-                            line = _to_chat_answer(update, sources).model_dump()
-                        yield json.dumps({"side": side, **line}) + "\n"
+            prompt, sources = _build_prompt(request, talk)
+            for side, backend in enumerate(speakers()):
+                for update in backend.replies(prompt, talk.temperature):
+                    if isinstance(update, Waiting):
+                        line = {"waiting": update.doing}
+                    else:
+                        line = _to_chat_answer(update, sources).model_dump()
+                    yield json.dumps({"side": side, **line}) + "\n"
         except UserError as error:
             yield json.dumps({"error": str(error)}) + "\n"
 

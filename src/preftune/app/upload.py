@@ -26,6 +26,7 @@ from preftune.errors import UserError
 from preftune.feedback import images, upload_content, uploads
 from preftune.feedback.column_roles import ROLES
 from preftune.feedback.documents import add_context_to_item
+from preftune.feedback.importers.chats import import_chat_export
 from preftune.feedback.imports import import_annotations, infer_task_options
 from preftune.feedback.kinds import KINDS, split_names, split_steps
 from preftune.feedback.models import load_task_responses
@@ -109,7 +110,15 @@ def _store_files(request: Request, files: list[tuple[str, IO[bytes]]], into: int
 @router.get("/{token}")
 def show_preview(request: Request, person: Admin, token: str) -> Response:
     """Show how the files were parsed, and the task that they will become."""
-    return _render_preview(request, person, _require_upload(request, token))
+    upload = _require_upload(request, token)
+    try:
+        export = upload_content.find_chat_feedback(upload)
+    except UserError as unreadable:
+        upload.remove()
+        return _render_upload_form(request, person, 0, unreadable)
+    if export is not None:
+        return render_response(request, "preview_chats.html", person, upload=upload, export=export)
+    return _render_preview(request, person, upload)
 
 
 @router.post("/{token}")
@@ -120,6 +129,11 @@ async def submit_preview(request: Request, person: Admin, token: str) -> Respons
     if form.get("action") == "cancel":
         upload.remove()
         return redirect("/begin")
+    export = await run_in_threadpool(upload_content.find_chat_feedback, upload)
+    if export is not None and form.get("action") == "add":
+        result = await run_in_threadpool(import_chat_export, request.app.state.engine, export, person.id)
+        upload.remove()
+        return redirect(f"/inbox?done=import&count={result.new + result.updated}&unchanged={result.known}")
     upload.choose(_merge_choices(upload.choices, form))
     if form.get("action") not in ("add", "second"):
         return redirect(f"/upload/{token}")

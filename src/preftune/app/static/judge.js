@@ -40,6 +40,10 @@ document.addEventListener("click", (event) => {
 document.addEventListener("keydown", (event) => {
   if (event.altKey || event.metaKey || event.isComposing) return;
   if (event.key === "Escape") return event.target.blur();
+  if (event.key === "Enter" && !event.shiftKey && event.keyCode !== 229 && event.target.matches("[data-enter-sends]")) {
+    event.preventDefault();
+    return event.target.form.querySelector("button.main").click();
+  }
   const writing = event.target.matches("textarea, select, input:not([type=radio], [type=checkbox])");
   if (writing && !event.ctrlKey) return;
   const key = (event.ctrlKey ? "ctrl+" : "") + event.key;

@@ -36,6 +36,10 @@ async function answer(data, form, page) {
   const turns = JSON.parse(data.get("turns")), before = JSON.parse(data.get("answers"));
   if (before.length) turns.push({ role: "assistant", content: before.at(-1).text });
   turns.push({ role: "user", content: data.get("message").trim() });
+  const question = page.querySelector("#question").content.firstElementChild.cloneNode(true);
+  question.firstElementChild.textContent = turns.at(-1).content;
+  page.querySelector(".thread .asking")?.remove(); // of an attempt that failed
+  page.querySelector(".thread").appendChild(question).classList.add("asking");
   page.querySelectorAll("#answers form, #answers .hint").forEach((one) => one.remove());
   page.querySelector("#answers").hidden = false;
   const began = Date.now(), waits = ["start"];
