@@ -52,7 +52,7 @@ class Policy:
         sampler, tokenizer = self.responder.open()
         prompt_ids = tokenizer.encode_prompt(_parse_prompt(prompt))
         (sample,) = sampler.generate([prompt_ids], 1, SamplingParams(max_new_tokens, temperature, top_p), seed)
-        return tokenizer.decode(sample.ids)[: sample.text_end].strip()
+        return tokenizer.decode_response(prompt_ids, sample.ids, sample.text_end)
 
     @overload
     def logprob(self, prompt: Conversation, response: str) -> float: ...

@@ -54,6 +54,8 @@ class ImageConfig(RunConfig):
             "tokens_per_microbatch",
             "max_length",
             "chat_template",
+            "response_format",
+            "router_aux_loss_coef",
             "cache_reference",
             "reference_sync",
             "sequence_parallel",

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+from preftune.data.packing.reasoning import find_answer_start as find_answer_start
 from preftune.language import listed, t
 from preftune.utils.http import extract_error_message
 
@@ -54,10 +55,6 @@ class ErrorAction(Enum):
     stop = "no question will be answered"
 
 
-_REASONING_BLOCK = re.compile(
-    r"\s*(?:<(think|thinking|thought|reasoning)>.*?(?:</\1>|\Z)|\[THINK\].*?(?:\[/THINK\]|\Z))", re.DOTALL
-)
-_CLOSING_REASONING_TAG = re.compile(r"</think(?:ing)?>|\[/THINK\]")
 _NORMAL_FINISH_REASONS = (
     None,
     "",
@@ -75,22 +72,10 @@ _LENGTH_FINISH_REASONS = ("length", "max_tokens")
 def strip_reasoning(text: str) -> str:
     """Return the answer without the reasoning before it. Some chat templates open the reasoning in the prompt.
 
-    >>> [without_thoughts(text) for text in ("<think>2?</think> 7", "2? </think>7", "<think>2 or", "7")]
+    >>> [strip_reasoning(text) for text in ("<think>2?</think> 7", "2? </think>7", "<think>2 or", "7")]
     ['7', '7', '', '7']
     """
     return text[find_answer_start(text) :].strip()
-
-
-def find_answer_start(text: str) -> int:
-    """Return the index at which the answer begins; 0 if there is no reasoning."""
-    end = 0
-    while match := _REASONING_BLOCK.match(text, end):
-        end = match.end()
-    if not end:
-        closing_tag = _CLOSING_REASONING_TAG.search(text)
-        if closing_tag:
-            return closing_tag.end()
-    return end
 
 
 def lift_choice_error(answer: Any) -> Any:

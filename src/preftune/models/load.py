@@ -37,8 +37,9 @@ from transformers.utils import logging as hf_logging
 
 from preftune.config.choices import SystemTurns
 from preftune.config.model_name import LEGACY_SMALL_MODEL, resolve_hub_id
-from preftune.data.packing.chat import ChatTokenizer, was_trained_on_plain_prompts
+from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import ImageReader
+from preftune.data.packing.legacy import was_trained_on_plain_prompts, was_trained_on_verbatim_responses
 from preftune.errors import UserError
 from preftune.hub import modelscope
 from preftune.hub.huggingface import download_model
@@ -279,6 +280,8 @@ def load_tokenizer(
     )
     if as_text and not has_template:
         chat.learn_template(())
+    if is_reward_model(source) and was_trained_on_verbatim_responses(Path(source.path)):
+        chat.use_response_format("verbatim")  # it scores the tokens that it was trained on
     return chat
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
@@ -18,11 +19,13 @@ from preftune.config.run import RunConfig
 from preftune.config.schema import find_closest
 from preftune.data.packing.batch import plan_microbatches
 from preftune.data.packing.chat import ChatTokenizer, split_turns
+from preftune.data.packing.comparison import compare_with_template
 from preftune.data.packing.pairs import PairTokenizer
+from preftune.data.packing.rendering import DEVIATIONS
 from preftune.data.packing.tokenized_record import TokenizedRecord, split_assistant_turns
 from preftune.data.records import Example
 from preftune.errors import UserError
-from preftune.language import t, translate_for_terminal
+from preftune.language import listed, t, translate_for_terminal
 from preftune.models.layout import HIDDEN_STATE_TOLERANCE, measure_packed_state_error
 from preftune.training.optimizer import make_optimizer_from_config
 from preftune.training.setup import OfflineSetup
@@ -56,6 +59,7 @@ def run_checks(setup: OfflineSetup, *, everything: bool) -> Iterator[CheckResult
             turns = [replace(record, loss_mask=None) for record in records]
         yield _check_eos(setup, turns)
         yield _check_round_trip(setup, turns)
+    yield _check_template(setup, turns)
     yield _check_loss_tokens(records)
     count = 8 if everything else 2
     shortest = sorted(tokenized, key=lambda record: record.tokens)[:count]
@@ -87,7 +91,7 @@ def require_metric(config: RunConfig, metrics: Collection[str]) -> None:
 
 def _check_single_bos(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     bos = setup.tokenizer.bos_id
-    if bos is None or bos in setup.tokenizer.turn_ends or not setup.tokenizer._adds_bos:
+    if bos is None or bos in setup.tokenizer.turn_ends or not setup.tokenizer.adds_bos:
         return CheckResult("one BOS", True, "this tokenizer puts no BOS of its own before a text")
     for record in tokenized:
         count = int((record.prompt == bos).sum()) + sum(int((r == bos).sum()) for r in record.responses)
@@ -154,6 +158,29 @@ def _check_round_trip(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord])
     return CheckResult(name, True, t("tokens decode to the response's own text in {n} finished responses", checked))
 
 
+def _check_template(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
+    """Check the trained tokens against `apply_chat_template` for the finished conversation."""
+    name = "tokens = chat template"
+    examples = {(example.id, example.where): example for example in setup.train.examples}
+    every_turn = setup.loss.every_turn(setup.config.method)
+    counts: Counter[str] = Counter()
+    for key, group in groupby(tokenized, key=_example_key):
+        example = examples[key]
+        turns = split_turns(example) if every_turn else [example]
+        outcomes = compare_with_template(setup.tokenizer, turns, list(group))
+        if "different" in outcomes:
+            detail = t(
+                "{where}: the trained tokens differ from those of apply_chat_template; "
+                "response_format=verbatim trains without the template",
+                example.where,
+            )
+            return CheckResult(name, False, detail)
+        counts.update(outcomes)
+    parts = [t("{n:,} responses have exactly the tokens of apply_chat_template", counts.pop("equal", 0))]
+    parts += [t(DEVIATIONS[deviation], count) for deviation, count in counts.items()]
+    return CheckResult(name, True, listed(parts, "; "))
+
+
 def _example_key(record: TokenizedRecord) -> tuple[str, str]:
     """Return the key of the example that a tokenized record came from."""
     return record.id, record.where
@@ -163,7 +190,7 @@ def _expected_texts(setup: OfflineSetup, example: Example) -> tuple[list[str], l
     """Return the texts of the earlier turns that carry loss, and of the responses. Omit turns past max_length."""
 
     def texts(turn: Example) -> list[str]:
-        return [setup.tokenizer.text_of(turn, response) for response in turn.responses]
+        return setup.tokenizer.list_trained_texts(turn)
 
     def fits(turn: Example) -> bool:
         return len(setup.tokenizer.encode_prompt(turn.prompt, turn.tools)) < setup.config.max_length

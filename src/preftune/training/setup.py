@@ -101,6 +101,7 @@ def load_training_tokenizer(
     tokenizer = load.load_tokenizer(
         source, chat_template=config.chat_template, plain_prompts=data.template, system=data.system
     )
+    tokenizer.use_response_format(config.response_format)
     if resume.has_legacy_rules and not tokenizer.has_template:
         tokenizer.keep_plain_prompts()
     return tokenizer

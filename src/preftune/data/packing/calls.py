@@ -8,8 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from preftune.data.packing.reasoning import find_answer_start
 from preftune.data.packing.template import ChatTemplate, ChatTemplateError, Tools
-from preftune.data.records import Message, Response
+from preftune.data.packing.turn_format import PROBE_FUNCTION, PROBE_TOOL
+from preftune.data.records import Message
 from preftune.errors import UserError
 
 _FUNCTION = re.compile(r"(?:<tool_call>\s*)?<function=([^>\s]+)>(.*?)</function>", re.DOTALL)
@@ -32,8 +34,9 @@ def parse_tool_calls(text: str, tools: Tools = ()) -> tuple[str, list[ParsedTool
 
     Two formats are parsed: JSON with `name` and `arguments` (Qwen, SmolLM3, Mistral) or `parameters` (Llama), and
     `<function=name>` with `<parameter=name>` (Qwen3-Coder, Qwen3.5), whose values are typed by the schemas in `tools`.
+    `ChatTokenizer.decode_response` converts all other formats to the first.
     """
-    answer = text.rpartition("</think>")[2]
+    answer = text[find_answer_start(text) :]
     if matches := list(_FUNCTION.finditer(answer)):
         calls = [
             ParsedToolCall(match[1], _convert_arguments(_PARAMETER.findall(match[2]), match[1], tools))
@@ -62,17 +65,18 @@ def text_before_tool_calls(text: str) -> str:
 
 def require_parsable_tool_calls(template: ChatTemplate, tools: Tools) -> None:
     """Raise `UserError` unless the chat template renders tools, and calls in a format that can be parsed."""
-    question = [Message("user", "Hi")]
-    call = ParsedToolCall("preftune0call", {"preftune0name": "preftune0value"})
-    probe = {"type": "function", "function": {"name": call.name, "arguments": call.arguments}, "id": "preftune0"}
+    fix = "Use a model that was trained with tools."
     try:
-        prompt = template.prompt(question, tools)
-        written = template.response(prompt, question, tools, Response("", extra={"tool_calls": [probe]}))
+        template.prompt([Message("user", "Hi")], tools)
     except ChatTemplateError as refused:
-        fix = "Use a model that was trained with tools."
         raise UserError("the model's chat template has no tools", where="tools", fix=fix) from refused
-    if parse_tool_calls(written, tools)[1] != [call]:
-        raise UserError("this model writes tool calls in a form that is not known here", where="tools")
+    if not template.call_turn:
+        raise UserError("the model's chat template has no tools", where="tools", fix=fix)
+    turn = template.call_turn.rstrip().removesuffix(template.turn_end)
+    text = template.parser.to_text("", turn, [PROBE_TOOL], end=template.turn_end or "\n")
+    if [vars(call) for call in parse_tool_calls(text, [PROBE_TOOL])[1]] != [PROBE_FUNCTION]:
+        fix = "Add a `response_template` for it to the model's tokenizer_config.json."
+        raise UserError("the format of this model's tool calls is not supported", where="tools", fix=fix)
 
 
 def _parse_json_call(text: str, start: int) -> tuple[ParsedToolCall | None, int]:

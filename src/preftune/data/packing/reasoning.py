@@ -1,7 +1,7 @@
-"""Reasoning blocks (`<think>...</think>`) in responses, for chat templates that open one themselves.
+"""Reasoning blocks (`<think>...</think>`) in text: splitting them from the answer, and tags at the end of a prompt.
 
 DeepSeek-R1, QwQ and Qwen3-Thinking end the prompt with `<think>`. Others, such as Qwen3.5, end it with an empty
-reasoning block unless thinking is enabled.
+reasoning block unless thinking is enabled. `parsing` converts other reasoning formats to this one.
 """
 
 from __future__ import annotations
@@ -13,6 +13,49 @@ _OPENING_TAG_AT_END = re.compile(rf"(<({_TAG_NAME})>|\[({_TAG_NAME})\])(\s*)\Z",
 _CLOSING_TAG_AT_END = re.compile(rf"(?:</{_TAG_NAME}>|\[/{_TAG_NAME}\])\s*\Z", re.IGNORECASE)
 _TAG = re.compile(rf"</?{_TAG_NAME}>|\[/?{_TAG_NAME}\]", re.IGNORECASE)
 _OPENING_TAG = re.compile(rf"\s*(?:<{_TAG_NAME}>|\[{_TAG_NAME}\])", re.IGNORECASE)
+_REASONING_BLOCK = re.compile(
+    r"\s*(?:<(think|thinking|thought|reasoning)>.*?(?:</\1>|\Z)|\[THINK\].*?(?:\[/THINK\]|\Z))", re.DOTALL
+)
+_CLOSING_REASONING_TAG = re.compile(r"</think(?:ing)?>|\[/THINK\]")
+_THINK_BLOCK = re.compile(r"\s*(?:<think>.*?</think>|\[THINK\].*?\[/THINK\])\s*", re.DOTALL)
+_BLOCK_TAG = re.compile(r"</?(?:think|thinking|thought|reasoning)>|\[/?THINK\]")
+
+_OPEN, _CLOSE = rf"(?i:<{_TAG_NAME}>|\[{_TAG_NAME}\])\s*", rf"(?i:</{_TAG_NAME}>|\[/{_TAG_NAME}\])\s*"
+EMPTY_BLOCK = rf"{_OPEN}(?:{_CLOSE})?|{_CLOSE}"
+"""A pattern for an empty reasoning block, either tag of which may be missing."""
+
+
+def find_answer_start(text: str) -> int:
+    """Return the index at which the answer begins; 0 if there is no reasoning."""
+    end = 0
+    while match := _REASONING_BLOCK.match(text, end):
+        end = match.end()
+    if not end:
+        closing_tag = _CLOSING_REASONING_TAG.search(text)
+        if closing_tag:
+            return closing_tag.end()
+    return end
+
+
+def split_reasoning(text: str) -> tuple[str, str]:
+    """Return the reasoning without its tags, and the answer. The text may be unfinished.
+
+    >>> [split_reasoning(text) for text in ("<think>2?</think> 7", "<think>2 or", "7")]
+    [('2?', '7'), ('2 or', ''), ('', '7')]
+    """
+    start = find_answer_start(text)
+    return _BLOCK_TAG.sub("", text[:start]).strip(), text[start:].strip()
+
+
+def split_think_block(text: str) -> tuple[str, str]:
+    """Return a leading, closed `<think>` block with the white space after it, and the rest.
+
+    Other tags, such as `<reasoning>`, are a format that the user teaches, and so belong to the answer.
+    """
+    if _lacks_opening_tag(text):
+        text = f"<think>\n{text}"
+    block = _THINK_BLOCK.match(text)
+    return (block[0], text[block.end() :]) if block else ("", text)
 
 
 def is_reasoning_tag(token: str) -> bool:

@@ -9,7 +9,7 @@ from typing import Literal
 
 import numpy as np
 
-from preftune.data.packing.reasoning import leading_reasoning_tag
+from preftune.data.packing.reasoning import leading_reasoning_tag, split_reasoning, split_think_block
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example, Response, StepLabel
 from preftune.errors import UserError
@@ -17,6 +17,8 @@ from preftune.language import t
 
 SegmentUnit = Literal["sentence", "line", "clause"]
 _SEGMENT_END = {"sentence": r"[.!?]+(?=\s|$)|\n+", "clause": r"[,;:.!?]+(?=\s|$)|\n+", "line": r"\n+"}
+_MAX_MARKUP_CHARACTERS = 64
+"""The most characters that a chat template is expected to write before the reasoning or the answer."""
 
 
 def find_segment_ends(text: str, per: str) -> list[int]:
@@ -55,15 +57,17 @@ def map_offsets_to_tokens(
 ) -> list[int]:
     """Map character offsets `ends` in `text` to the index of the token that completes each, or -1 if truncated away.
 
-    White space is not counted, since a tokenizer may add or remove it at the start. The tokens may also begin with a
-    different reasoning tag than the text, if the prompt has opened a reasoning block.
+    White space is not counted, since a tokenizer may add or remove it at the start. The chat template may write its
+    own markup before the reasoning and before the answer, so each of them is located in the tokens.
     """
-    tag_offset = _count_visible(leading_reasoning_tag(decode(ids))) - _count_visible(leading_reasoning_tag(text))
+    decoded = decode(ids)
+    answer_start = len(text) - len(split_think_block(text)[1])
+    reasoning_offset, answer_offset = _find_offsets(decoded, text, answer_start)
     tokens = []
     low = 0
     for end in ends:
-        wanted = _count_visible(text[:end]) + tag_offset
-        if _count_visible(decode(ids)) < wanted:
+        wanted = _count_visible(text[:end]) + (answer_offset if end > answer_start else reasoning_offset)
+        if _count_visible(decoded) < wanted:
             tokens.append(-1)
             continue
         high = len(ids)
@@ -77,8 +81,40 @@ def map_offsets_to_tokens(
     return tokens
 
 
+def _find_offsets(decoded: str, text: str, answer_start: int) -> tuple[int, int]:
+    """Return how many visible characters later the reasoning, and the answer, begin in `decoded` than in `text`."""
+    visible = _remove_space(decoded)
+    tag = leading_reasoning_tag(text) if answer_start else ""
+    thought = _remove_space(split_reasoning(text[:answer_start])[0])
+    thought_position = _find_piece(visible, thought, 0) if thought else None
+    if thought_position is None:
+        reasoning_offset = len(leading_reasoning_tag(decoded)) - len(leading_reasoning_tag(text))
+        search_start = 0
+    else:
+        reasoning_offset = thought_position - len(tag)
+        search_start = thought_position + len(thought)
+    answer = _remove_space(text[answer_start:])
+    position = visible.rfind(answer, search_start)
+    answer_position = position if position >= 0 else _find_piece(visible, answer, search_start)
+    if answer_position is None:
+        return reasoning_offset, reasoning_offset
+    return reasoning_offset, answer_position - _count_visible(text[:answer_start])
+
+
+def _find_piece(visible: str, piece: str, start: int) -> int | None:
+    """Return where `piece`, or its truncated start at the end of `visible`, begins shortly after `start`."""
+    for position in range(start, min(start + _MAX_MARKUP_CHARACTERS, len(visible))):
+        if piece.startswith(visible[position : position + len(piece)]):
+            return position
+    return None
+
+
+def _remove_space(text: str) -> str:
+    return "".join(text.split())
+
+
 def _count_visible(text: str) -> int:
-    return len("".join(text.split()))
+    return len(_remove_space(text))
 
 
 def align_step_labels(

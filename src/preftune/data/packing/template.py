@@ -10,6 +10,8 @@ from typing import Any
 
 from preftune.data.images import IMAGES, to_content_parts
 from preftune.data.packing import reasoning
+from preftune.data.packing.parsing import TurnParser
+from preftune.data.packing.turn_format import PROBE_CALL, PROBE_TOOL, QUESTION, TurnFormat, probe_turn_format
 from preftune.data.records import RETRIEVAL_KEY, Message, Response
 from preftune.errors import UserError
 from preftune.language import t
@@ -86,26 +88,39 @@ class ChatTemplateError(Exception):
 
 
 class ChatTemplate:
-    """A tokenizer's chat template, or `PLAIN_CHAT_TEMPLATE` if it has none. `hide` escapes control tokens."""
+    """A tokenizer's chat template, or `PLAIN_CHAT_TEMPLATE` if it has none.
 
-    def __init__(self, tokenizer: Any, hide: Callable[[str], str]) -> None:
+    `hide` escapes control tokens, and `turn_end` is the text of the end-of-turn token.
+    """
+
+    def __init__(self, tokenizer: Any, hide: Callable[[str], str], turn_end: str = "") -> None:
+        self.turn_end = turn_end
         self.tokenizer = tokenizer
         self.hide = hide
         self.in_parts = requires_content_parts(tokenizer)
         self.shows_reasoning = cache(self._shows_reasoning)
 
-    def prompt(self, turns: Sequence[Message], tools: Tools = (), *, thinking: bool = False) -> str:
-        """Render the turns with the generation prompt. `thinking` enables reasoning if the template supports it.
+    def prompt(self, turns: Sequence[Message], tools: Tools = (), **options: Any) -> str:
+        """Render the turns with the generation prompt. `options` are variables of the template.
 
-        Raises `ChatTemplateError` for a conversation that the template cannot render.
+        `thinking=True` enables reasoning if the template supports it. Raises `ChatTemplateError` for a conversation
+        that the template cannot render.
         """
+        self._require_tools(turns, tools)
+        if options.get("thinking"):
+            options["enable_thinking"] = True
+        return self._write(turns, tools, cue=True, **options)
+
+    def conversation(self, turns: Sequence[Message], tools: Tools = (), **options: Any) -> str:
+        """Render a finished conversation. Raises `ChatTemplateError`."""
+        self._require_tools(turns, tools)
+        return self._write(turns, tools, cue=False, **options)
+
+    def _require_tools(self, turns: Sequence[Message], tools: Tools) -> None:
         if tools and not self.shows_tools:
             raise ChatTemplateError("the record has tools, and the model's chat template does not show tools", _FIX)
         if any("tool_calls" in turn.extra for turn in turns):
             self._require_calls()
-        if thinking:
-            return self._write(turns, tools, cue=True, enable_thinking=True, thinking=True)
-        return self._write(turns, tools, cue=True)
 
     def after_answer(self, turns: Sequence[Message], ends: Iterable[str]) -> str:
         """Render `turns` from after an answer's end-of-turn token (one of `ends`) to the start of the next answer.
@@ -119,7 +134,9 @@ class ChatTemplate:
             _PROBE_TOOL
         )
         if not shown:
-            raise ChatTemplateError(t("the chat template writes no {role} turn behind an answer", turns[0].role), _FIX)
+            raise ChatTemplateError(
+                t("the chat template does not render a {role} turn after an answer", turns[0].role), _FIX
+            )
         start = min((before.find(end) + len(end) for end in ends if end in before), default=0)
         return self._render_after_answer(turns)[start:]
 
@@ -165,6 +182,8 @@ class ChatTemplate:
             self.tokenizer.chat_template = {name: start + text for name, text in current.items()}
         else:
             self.tokenizer.chat_template = start + current
+
+    # The next three methods serve `response_format=verbatim`.
 
     def spoken(self, response: Response) -> Response:
         """Move a response's reasoning into its text if the template would omit it."""
@@ -254,6 +273,38 @@ class ChatTemplate:
         return value
 
     # Probes of what the template can render.
+
+    @cached_property
+    def format(self) -> TurnFormat:
+        """How the template writes an assistant turn."""
+        return probe_turn_format(self._render_probe, str(self.tokenizer.chat_template), self.turn_end)
+
+    @cached_property
+    def call_turn(self) -> str:
+        """The rendering of `PROBE_CALL` after the cue, or an empty string if the template has no tool calls."""
+        if not self.shows_calls:
+            return ""
+        rendered = self._render_probe(Message("assistant", "", {"tool_calls": [PROBE_CALL]}), {})
+        return self.format.strip_empty_block(rendered.partition(QUESTION)[2].removeprefix(self.format.cue))
+
+    @cached_property
+    def parser(self) -> TurnParser:
+        """The parser of generated turns."""
+        return TurnParser(
+            self.format,
+            response_template=getattr(self.tokenizer, "response_template", None),
+            call_turn=self.call_turn,
+            turn_end=self.turn_end,
+            has_control_token=lambda text: self.hide(text) != text,
+        )
+
+    def _render_probe(self, answer: Message | None, options: Mapping[str, Any]) -> str:
+        turns = [Message("user", QUESTION), answer] if answer else [Message("user", QUESTION)]
+        tools = [PROBE_TOOL] if answer and "tool_calls" in answer.extra else []
+        try:
+            return self._write(turns, tools, cue=answer is None, **options)
+        except ChatTemplateError:
+            return ""
 
     def _require_calls(self) -> None:
         if not self.shows_calls:

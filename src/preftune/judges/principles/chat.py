@@ -60,7 +60,7 @@ class LocalChatModel:
         sampler, tokenizer = self._open()
         prompts = [tokenizer.encode_prompt(turns) for turns in conversations]
         for sample in sampler.generate(prompts, 1, self.sampling, seed, should_stop=should_stop):
-            text = strip_reasoning(tokenizer.decode(sample.ids)[: sample.text_end])
+            text = strip_reasoning(tokenizer.decode_response(prompts[sample.prompt], sample.ids, sample.text_end))
             if sample.finish == "length":
                 yield sample.prompt, Reply(text, CUT)
             else:

@@ -81,10 +81,12 @@ class Conversation:
 
     def add_turn(self, sample: Sample, tokenizer: ChatTokenizer, longest: float) -> None:
         """Add a model turn and the reply to it. The conversation ends if no further turn fits in `longest` tokens."""
+        tools = self.session.environment.schemas
+        text = tokenizer.decode_response(self.context, sample.ids, sample.text_end, tools=tools)
         self.turns.append([len(self.ids), len(self.ids) + len(sample.ids)])
         self.ids += sample.ids
         self.samples.append(sample)
-        reply = self.session.answer(tokenizer.decode(sample.ids)[: sample.text_end].strip())
+        reply = self.session.answer(text)
         self.rewards.append(reply.reward)
         # A sampled image token has no pixels, so the model could not read the conversation any more.
         sampled_image = self.images is not None and bool((self.images.reader.token_ids == sample.ids[-1]).any())

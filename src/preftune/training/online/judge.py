@@ -107,7 +107,7 @@ class RolloutScorer:
         """Return a prompt with its decoded samples, as the judge reads them."""
         responses = []
         for sample in samples:
-            text = self.tokenizer.decode_sample(example.prompt, sample.ids, sample.text_end)
+            text = self.tokenizer.decode_sample(example.prompt, sample.ids, sample.text_end, example.tools)
             meta: dict[str, Any] = {TOKEN_IDS: sample.ids}
             if sample.dialogue is not None:  # single-turn judges read the last answer
                 text = sample.dialogue.messages[sample.dialogue.last]["content"]

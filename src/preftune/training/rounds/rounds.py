@@ -385,6 +385,7 @@ class RoundsLoop:
                 vllm=rollout.vllm if rollout.engine is EngineName.vllm else None,
                 reload=True,
             )
+            self._responder.tokenizer.use_response_format(self.config.response_format)
         return self._responder
 
     def _compare_server(self) -> None:

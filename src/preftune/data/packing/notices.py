@@ -1,0 +1,74 @@
+"""How a chat template suits a dataset's prompts, for the notices at the start of a run."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from preftune.data.packing.rendering import has_reasoning
+from preftune.data.records import Example, Message
+from preftune.language import listed, t
+
+if TYPE_CHECKING:
+    from preftune.data.packing.chat import ChatTokenizer
+
+
+def describe_prompt_handling(chat: ChatTokenizer, examples: Sequence[Example]) -> list[str]:
+    """Return notices about how the chat template treats plain prompts, system turns and missing reasoning."""
+    if not chat.has_template:
+        return []
+    with_system = sum(map(_has_system_turn, examples))
+    probe = Example((Message("system", "Hi"), Message("user", "Hi")), ())
+    lines = []
+    if with_system and not chat.template.takes_system and chat.takes(probe):
+        text = (
+            "The chat template leaves out the system turns of {n:,} records: "
+            "--system join puts their text into the first user turn."
+        )
+        lines.append(t(text, with_system))
+    lines += _describe_thinking_mode(chat, examples)
+    texts = [example.prompt for example in examples if isinstance(example.prompt, str) and example.prompt]
+    if not texts:
+        return lines
+    kept = sum(isinstance(chat.as_turns(text), str) for text in texts)
+    if chat.keeps_plain_prompts:
+        text = "{n:,} prompts are plain text and are used without the chat template (data.template: none)."
+        return [*lines, t(text, kept)]
+    sentences = []
+    if kept < len(texts):
+        text = "{n:,} plain prompts become user turns of the chat template; data.template=none keeps the text as it is."
+        sentences.append(t(text, len(texts) - kept))
+    if kept > 0:
+        text = '{n:,} prompts are formatted already (control tokens, or "Assistant:" at the end) and stay as they are.'
+        sentences.append(t(text, kept))
+    return [*lines, listed(sentences, " ")]
+
+
+def _describe_thinking_mode(chat: ChatTokenizer, examples: Sequence[Example]) -> list[str]:
+    if not chat.trains_non_thinking_mode:
+        return []
+    chats = [one for one in examples if one.responses and not isinstance(chat.as_turns(one.prompt), str)]
+    count = sum(not any(map(has_reasoning, example.responses)) for example in chats)
+    text = (
+        "{n:,} records have no reasoning, so they train the chat template's non-thinking mode "
+        "(enable_thinking=False). The model still thinks by default."
+    )
+    return [t(text, count)] if count else []
+
+
+def responses_continue_prompts(chat: ChatTokenizer, examples: Sequence[Example]) -> bool:
+    """Return whether most responses continue their prompt's text after a space or colon. True without responses."""
+    total = continuing = 0
+    for example in examples:
+        if not example.prompt:
+            continue
+        prompt = str(example.prompt)
+        for response in example.responses:
+            total += 1
+            if prompt[-1] in " \n\t:\uff1a" or response.text[:1].isspace() or chat.formatted(prompt):
+                continuing += 1
+    return 2 * continuing >= total
+
+
+def _has_system_turn(example: Example) -> bool:
+    return not isinstance(example.prompt, str) and any(turn.role == "system" for turn in example.prompt)

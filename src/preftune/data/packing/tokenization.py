@@ -1,0 +1,241 @@
+"""Tokenization of whole datasets: conversations split by turn, plain texts in chunks, and rejected records."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from preftune.config.choices import OnError
+from preftune.data.dataset import SKIP_HINT, Dataset, DroppedRow, may_drop_rows
+from preftune.data.packing.template import ChatTemplateError
+from preftune.data.packing.tokenized_record import TokenizedRecord, join_turns, tie_identical_responses
+from preftune.data.reasons import TEMPLATE_REFUSED, get_reason_meaning
+from preftune.data.records import Example, Message, Response
+from preftune.data.tables.values import IMAGE_FILE_NAME
+from preftune.errors import UserError
+from preftune.language import t
+
+if TYPE_CHECKING:
+    from preftune.data.packing.chat import ChatTokenizer
+
+log = logging.getLogger(__name__)
+
+MAX_DETAILED_REJECTIONS = 5
+"""Number of rejected records that are reported with the offending turn."""
+
+
+@dataclass
+class TokenizedCounts:
+    """Counts collected while tokenizing responses."""
+
+    truncated: int = 0
+    """Responses truncated to `max_length`."""
+    separate: int = 0
+    """Responses tokenized separately, because joint tokenization would change the prompt's last tokens."""
+
+
+def tokenize_records(
+    chat: ChatTokenizer,
+    data: Dataset | Iterable[Example],
+    max_length: int | None,
+    keep: Callable[[TokenizedRecord], TokenizedRecord | str],
+    every_turn: bool,
+    on_error: OnError,
+) -> Dataset:
+    """Tokenize records, and drop with a reason those that cannot be tokenized. See `ChatTokenizer.tokenize`."""
+    if not isinstance(data, Dataset):
+        data = Dataset(tuple(data), "records")
+    counts = TokenizedCounts()
+    kept: list[Example] = []
+    dropped: list[DroppedRow] = []
+    refused: list[Example] = []
+    tokenized: list[TokenizedRecord] = []
+    for example in data.examples:
+        if every_turn and not example.prompt:
+            records = _tokenize_plain_text(chat, example, max_length, keep)
+        else:
+            records = _tokenize_conversation(
+                chat, split_turns(example) if every_turn else [example], max_length, keep, counts
+            )
+        if records == TEMPLATE_REFUSED:
+            refused.append(example)
+        elif isinstance(records, str):
+            dropped.append(DroppedRow(example.where or example.id, records))
+        else:
+            tokenized += records
+            kept.append(example)
+    if refused:
+        _check_rejection_limit(chat, refused, len(data.examples), on_error)
+        for index, example in enumerate(refused):
+            place = _locate_rejection(chat, example) if index < MAX_DETAILED_REJECTIONS else example.where
+            dropped.append(DroppedRow(place, TEMPLATE_REFUSED))
+    if counts.separate:
+        log.warning(
+            "%d responses were tokenized separately from their prompts, "
+            "because joint tokenization would change the prompts' last tokens",
+            counts.separate,
+        )
+    return replace(
+        data,
+        examples=tuple(kept),
+        dropped=(*data.dropped, *dropped),
+        tokenized=tokenized,
+        truncated=counts.truncated,
+    )
+
+
+def _tokenize_conversation(
+    chat: ChatTokenizer,
+    turns: Sequence[Example],
+    max_length: int | None,
+    keep: Callable[[TokenizedRecord], TokenizedRecord | str],
+    counts: TokenizedCounts,
+) -> list[TokenizedRecord] | str:
+    """Tokenize one conversation, given as one record per turn, or return the reason to drop it.
+
+    Turns beyond `max_length` are truncated like tokens. Any other fault in a turn drops the whole conversation.
+    """
+    if _responses_are_image_files(turns[-1]):
+        return "has_images"
+    tokenized = []
+    turns_too_long = 0
+    for turn in turns:
+        record = chat.encode(turn, max_length, counts)
+        if isinstance(record, TokenizedRecord):
+            tied = tie_identical_responses(record)
+            has_duplicates = tied is not record
+            record = keep(tied)
+            if isinstance(record, str) and has_duplicates:
+                record = "equal_responses"
+        if isinstance(record, TokenizedRecord):
+            tokenized.append(record)
+        elif record == "prompt_too_long":
+            turns_too_long += 1
+        else:
+            return record
+    if not tokenized:
+        return "prompt_too_long"
+    counts.truncated += turns_too_long
+    return join_turns(tokenized)
+
+
+def _tokenize_plain_text(
+    chat: ChatTokenizer,
+    example: Example,
+    max_length: int | None,
+    keep: Callable[[TokenizedRecord], TokenizedRecord | str],
+) -> list[TokenizedRecord] | str:
+    """Tokenize a text without a prompt for plain language modelling, or return the reason to drop it.
+
+    The first token is not predicted unless the tokenizer adds BOS before it. A long text is split into chunks, each
+    of which begins with the last token of the previous one.
+    """
+    record = chat.encode(example, None)
+    if not isinstance(record, str):
+        record = keep(record)
+    if isinstance(record, str):
+        return record
+    ids = np.concatenate([record.prompt, *record.responses])
+    if not chat.adds_bos:
+        ids = ids[1:]  # the token that an empty prompt is given
+    size = max_length or len(ids)
+    if min(size, len(ids)) < 2:
+        return "no_response_tokens"
+    starts = range(0, len(ids) - 1, size - 1)
+    chunks = []
+    for start in starts:
+        prompt = ids[start : start + 1]
+        response = ids[start + 1 : start + size]
+        chunks.append(replace(record, prompt=prompt, responses=(response,), finished=(start == starts[-1],)))
+    return chunks
+
+
+def select_renderable(
+    chat: ChatTokenizer, examples: Sequence[Example], on_error: OnError
+) -> tuple[list[Example], list[str]]:
+    """Return the records whose prompts the chat template can render, and a notice about the others."""
+    kept: list[Example] = []
+    refused: list[Example] = []
+    for example in examples:
+        if chat.takes(example):
+            kept.append(example)
+        else:
+            refused.append(example)
+    if not refused:
+        return kept, []
+    _check_rejection_limit(chat, refused, len(examples), on_error)
+    places = ", ".join(_locate_rejection(chat, example) for example in refused[:3])
+    if len(refused) > 3:
+        places += " ..."
+    text = "{n:,} of {all:,} prompts are left out: {why} ({places})."
+    return kept, [t(text, len(refused), len(examples), get_reason_meaning(TEMPLATE_REFUSED), places)]
+
+
+def _refusal(chat: ChatTokenizer, example: Example) -> ChatTemplateError:
+    """Return the template's error for a record that it is known to reject."""
+    for turn in split_turns(example):
+        try:
+            chat.render_record(turn)
+        except ChatTemplateError as refused:
+            return refused
+    raise AssertionError(f"{example.where}: the template refuses no turn of this record")
+
+
+def _locate_rejection(chat: ChatTokenizer, example: Example) -> str:
+    """Return the location of a rejected record, with the offending turn."""
+    refused = _refusal(chat, example)
+    index = chat.template.find_rejected_turn(refused)
+    place = example.where or example.id
+    if index is None:
+        return place
+    return place + t(" turn {at} ({role})", index + 1, refused.turns[index].role)
+
+
+def _check_rejection_limit(chat: ChatTokenizer, refused: Sequence[Example], total: int, on_error: OnError) -> None:
+    """Raise `UserError` if all records are rejected, or more than `on_error` allows."""
+    if may_drop_rows(len(refused), total, on_error):
+        return
+    error = chat.template.error(_refusal(chat, refused[0]))
+    share = t("{n:,} of {total:,} records: ", len(refused), total) if total > 1 else ""
+    skip = t(" Or {skip}.", SKIP_HINT) if len(refused) < total else ""
+    raise UserError(share + error.what, where=refused[0].where, fix=error.fix + skip)
+
+
+def split_turns(example: Example) -> list[Example]:
+    """Split a conversation into one record per assistant turn, each with all that precedes it as its prompt.
+
+    The original response comes last. Assistant turns of the prompt count as finished and unannotated. One is skipped if
+    it opens the conversation, has no text, or has OpenAI's `weight: 0`.
+    """
+    if isinstance(example.prompt, str):
+        return [example]
+    records = []
+    for index, turn in enumerate(example.prompt):
+        if index and _is_trainable_turn(turn):
+            response = Response(turn.content, extra=turn.extra)
+            records.append(replace(example, prompt=example.prompt[:index], responses=(response,), comparisons=()))
+    return [*records, example]
+
+
+def _is_trainable_turn(turn: Message) -> bool:
+    return (
+        turn.role == "assistant"
+        and bool(turn.content.strip() or "tool_calls" in turn.extra)
+        and turn.extra.get("weight") != 0
+    )
+
+
+def _responses_are_image_files(example: Example) -> bool:
+    """Return whether the responses are only image file names that the prompt does not mention."""
+    texts = [response.text.strip() for response in example.responses]
+    if isinstance(example.prompt, str):
+        prompt = example.prompt
+    else:
+        prompt = " ".join(turn.content for turn in example.prompt)
+    return bool(texts) and all(
+        IMAGE_FILE_NAME.fullmatch(text) and text.rpartition("/")[2] not in prompt for text in texts
+    )
