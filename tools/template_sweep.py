@@ -156,11 +156,8 @@ def _compare_tokens(
         return "wrong: the response does not end at its first end-of-turn token"
     has_thought = "thinking" in message
     if has_thought:
-        thinking_prompts = {_render(chat, None, tools, mode) for mode in MODES[2:]} - {
-            _render(chat, None, tools, {}),
-            "",
-        }
-        if thinking_prompts and prompt_text not in thinking_prompts and "effort" not in prompt_text.lower():
+        switches_effort = '"reasoning_effort": "none"' in _render(chat, None, tools, {})
+        if prompt_text != _render(chat, None, tools, MODES[3] if switches_effort else MODES[2]):
             return "wrong: reasoning follows a prompt that does not ask for it"
         if text.count(THOUGHT) != 1:
             return "wrong: the reasoning is not trained exactly once"
@@ -171,6 +168,8 @@ def _compare_tokens(
         expected = chat.tokenizer(reference, add_special_tokens=False).input_ids
         if trained in (expected[: len(trained)], [*expected, chat.turn_end]):
             return "works"
+    if finished.startswith(text) and not any(_is_token_prefix(chat, message, tools, mode) for mode in MODES[:2]):
+        return "works: same text, but the last token of the generation prompt is not merged with the next"
     # Tokens may differ only where the template leaves no way to train on its own text, and only before the answer.
     start = "get_weather" if tools else ANSWER
     ending = start + chat.decode(ids[:-1], special=True).rpartition(start)[2]
@@ -181,6 +180,13 @@ def _compare_tokens(
         if not any(cue and whole.startswith(cue) for cue, whole in (prompts[2:3] if has_thought else prompts[:2])):
             return "works: keeps the generation prompt, which the finished conversation lacks"
     return "wrong: the tokens differ from apply_chat_template"
+
+
+def _is_token_prefix(chat: ChatTokenizer, message: dict[str, Any], tools: Sequence[Any], mode: dict[str, Any]) -> bool:
+    """Return whether the tokens of the finished conversation begin with those of the generation prompt."""
+    texts = [_render(chat, last, tools, mode) for last in (None, message)]
+    prompt, finished = chat.tokenizer(texts, add_special_tokens=False).input_ids
+    return bool(finished[: len(prompt)] == prompt)
 
 
 def _find_split_fault(

@@ -280,7 +280,7 @@ def load_tokenizer(
     )
     if as_text and not has_template:
         chat.learn_template(())
-    if is_reward_model(source) and was_trained_on_verbatim_responses(Path(source.path)):
+    if was_trained_on_verbatim_responses(Path(source.path)) and is_reward_model(source):
         chat.use_response_format("verbatim")  # it scores the tokens that it was trained on
     return chat
 

@@ -65,7 +65,7 @@ def test_anything_else_is_no_call(text: str) -> None:
     [
         *[(family, "") for family in ("qwen2_5", "qwen3", "qwen3_5_think", "llama3_1", "nemotron_3_nano")],
         ("llama3", "has no tools"),
-        ("gemma4", "not known here"),
+        ("gemma4", ""),
     ],
 )
 def test_a_model_whose_calls_cannot_be_read_is_refused(family: str, problem: str) -> None:

@@ -26,7 +26,7 @@ from preftune.config.choices import OnError, SystemTurns
 from preftune.data.dataset import Dataset
 from preftune.data.formats.turns import list_prompt_images
 from preftune.data.images import BrokenImageError
-from preftune.data.packing import notices, reasoning, tokenization
+from preftune.data.packing import legacy, notices, reasoning, tokenization
 from preftune.data.packing.control import ControlTokens
 from preftune.data.packing.decoding import TurnDecoder
 from preftune.data.packing.delimiters import find_turn_end, patch_template_for_scoring, probe_turn_delimiters
@@ -160,7 +160,7 @@ class ChatTokenizer:
         self.has_template = bool(template) and not str(template).endswith(COMPLETION_TEMPLATE)
         around = probe_turn_delimiters(self.tokenizer)
         self._cue = around[1].strip()
-        self._lead = around[3]
+        self.answer_lead = around[3]
         return around
 
     def formatted(self, prompt: str) -> bool:
@@ -223,7 +223,7 @@ class ChatTokenizer:
         )
         return [t(text)]
 
-    def _render(self, prompt: str | Sequence[Message], tools: Tools, **options: Any) -> str:
+    def render_prompt(self, prompt: str | Sequence[Message], tools: Tools, **options: Any) -> str:
         """Render the prompt up to its response, with control tokens in messages escaped and one token per image."""
         if list_prompt_images(prompt) and self.images is None:
             raise ChatTemplateError("there are images, and this model reads text alone", "Use a vision-language model.")
@@ -265,7 +265,7 @@ class ChatTokenizer:
     def encode_prompt(self, prompt: str | Sequence[Message], tools: Tools = ()) -> PromptTokens:
         """Tokenize a prompt for sampling and training. Raises `UserError` if the chat template rejects it."""
         try:
-            text, images = self._expand_images(self._render(self.as_turns(prompt), tools), prompt)
+            text, images = self._expand_images(self.render_prompt(self.as_turns(prompt), tools), prompt)
         except ChatTemplateError as refused:
             raise self.template.error(refused) from None
         return PromptTokens(self.encode_text(text), images)
@@ -293,7 +293,7 @@ class ChatTokenizer:
     def takes(self, example: Example) -> bool:
         """Return whether the chat template can render the record's prompt."""
         try:
-            self._render(self.as_turns(example.prompt), example.tools)
+            self.render_prompt(self.as_turns(example.prompt), example.tools)
         except ChatTemplateError:
             return False
         return True
@@ -374,21 +374,21 @@ class ChatTokenizer:
         """
         turns = self.as_turns(example.prompt)
         if isinstance(turns, str) or self.response_format == "verbatim":
-            return self._render_verbatim(example, turns)
+            return legacy.render_verbatim(self, example, turns)
         options = self._renderer.choose_options(example.responses)
-        prompt = self._render(turns, example.tools, **options)
+        prompt = self.render_prompt(turns, example.tools, **options)
         history = self._adapt_history(turns)
         bodies: list[RenderedResponse | None] = []
         for response in example.responses:
-            text = self._clean_response(example, turns, response)
+            text = self.clean_response(example, turns, response)
             if text is None:
                 bodies.append(None)
                 continue
             body = self._renderer.render(prompt, history, example.tools, replace(response, text=text), options)
-            bodies.append(body or self._append_verbatim(example, turns, prompt, self.template.spoken(response)))
+            bodies.append(body or legacy.append_verbatim(self, example, turns, prompt, self.template.spoken(response)))
         return prompt, bodies
 
-    def _clean_response(self, example: Example, turns: str | Sequence[Message], response: Response) -> str | None:
+    def clean_response(self, example: Example, turns: str | Sequence[Message], response: Response) -> str | None:
         """Return the response's text without a trailing end-of-turn token, or None if it holds another turn."""
         text = self.strip_turn_end(response.text)
         if self._next_turn.search(text):
@@ -396,31 +396,6 @@ class ChatTokenizer:
         if isinstance(example.prompt, str) and not isinstance(turns, str):
             return text.removeprefix(" ")  # responses to plain text begin with a space
         return text
-
-    def _render_verbatim(
-        self, example: Example, turns: str | Sequence[Message]
-    ) -> tuple[str, list[RenderedResponse | None]]:
-        responses = [self.template.spoken(response) for response in example.responses]
-        prompt = self._render(turns, example.tools)
-        reasons = any(reasoning.starts_with_reasoning(one.text) or self.template.writes(one) for one in responses)
-        if reasons and not isinstance(turns, str) and reasoning.ends_with_closed_reasoning(prompt):
-            prompt = self.template.prompt(turns, example.tools, thinking=True)
-        return prompt, [self._append_verbatim(example, turns, prompt, response) for response in responses]
-
-    def _append_verbatim(
-        self, example: Example, turns: str | Sequence[Message], prompt: str, response: Response
-    ) -> RenderedResponse | None:
-        """Return the response's own text as the continuation. Only calls and separate reasoning use the template."""
-        if self.template.writes(response):
-            return RenderedResponse(
-                self.template.response(prompt, turns, example.tools, response), True, "", "verbatim"
-            )
-        text = self._clean_response(example, turns, response)
-        if text is None:
-            return None
-        if not isinstance(turns, str):
-            text = self._lead + reasoning.align_reasoning_tags(prompt, text, finished=response.finished)
-        return RenderedResponse(self._control.hide(text), deviation="verbatim")
 
     def encode_conversation(self, body: RenderedResponse) -> list[int]:
         """Tokenize the chat template's rendering of the finished conversation in one piece."""

@@ -1,12 +1,46 @@
-"""How models of earlier releases were trained, where their files do not say it."""
+"""Verbatim responses, which earlier releases trained on, and which of their models were trained how."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from preftune.data.packing import reasoning
+from preftune.data.packing.rendering import RenderedResponse
+from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 from preftune.runs.manifest import read_manifest
 from preftune.runs.model_card import is_trained_by_preftune
+
+if TYPE_CHECKING:
+    from preftune.data.packing.chat import ChatTokenizer
+
+
+def render_verbatim(
+    chat: ChatTokenizer, example: Example, turns: str | Sequence[Message]
+) -> tuple[str, list[RenderedResponse | None]]:
+    """Return the rendered prompt, and each response's own text as its continuation."""
+    responses = [chat.template.spoken(response) for response in example.responses]
+    prompt = chat.render_prompt(turns, example.tools)
+    reasons = any(reasoning.starts_with_reasoning(one.text) or chat.template.writes(one) for one in responses)
+    if reasons and not isinstance(turns, str) and reasoning.ends_with_closed_reasoning(prompt):
+        prompt = chat.template.prompt(turns, example.tools, thinking=True)
+    return prompt, [append_verbatim(chat, example, turns, prompt, response) for response in responses]
+
+
+def append_verbatim(
+    chat: ChatTokenizer, example: Example, turns: str | Sequence[Message], prompt: str, response: Response
+) -> RenderedResponse | None:
+    """Return the response's own text as the continuation. Only calls and separate reasoning use the template."""
+    if chat.template.writes(response):
+        return RenderedResponse(chat.template.response(prompt, turns, example.tools, response), True, "", "verbatim")
+    text = chat.clean_response(example, turns, response)
+    if text is None:
+        return None
+    if not isinstance(turns, str):
+        text = chat.answer_lead + reasoning.align_reasoning_tags(prompt, text, finished=response.finished)
+    return RenderedResponse(chat.template.hide(text), deviation="verbatim")
 
 
 def was_trained_on_verbatim_responses(model: Path) -> bool:

@@ -73,6 +73,7 @@ class ResponseRenderer:
 
     def adapt_history(self, turns: Sequence[Message]) -> Sequence[Message]:
         """Move the reasoning of earlier answers to where the template expects it, so that it can keep or drop it."""
+        self._require_every_call(turns)
         if not self.format.reasoning_open:
             return turns
         return [self._place_reasoning(turn)[0] if turn.role == "assistant" else turn for turn in turns]
@@ -82,6 +83,7 @@ class ResponseRenderer:
     ) -> RenderedResponse | None:
         """Render a response after `prompt`, the rendered `turns`. None if the template writes no assistant turn."""
         message, omitted = self._place_reasoning(self._to_message(response, tools))
+        self._require_every_call([message])
         conversation = self.template.conversation([*turns, message], tools, **options)
         deviation: Deviation | None = None
         text = conversation.removeprefix(prompt)
@@ -100,6 +102,11 @@ class ResponseRenderer:
             return RenderedResponse(text.rpartition(_CUT)[0], False, conversation, deviation)
         text, closed = self._cut_after_turn_end(text, message)
         return RenderedResponse(text, closed, conversation, deviation)
+
+    def _require_every_call(self, turns: Sequence[Message]) -> None:
+        if any(len(turn.extra.get("tool_calls") or ()) > 1 for turn in turns) and self.template.drops_parallel_calls:
+            why = "a turn has several tool calls, and the model's chat template renders only the first"
+            raise ChatTemplateError(why, "Put each call into a turn of its own.")
 
     def _to_message(self, response: Response, tools: Tools) -> Message:
         """Convert a response to an assistant turn, and mark the end of an unfinished one."""

@@ -288,6 +288,13 @@ class ChatTemplate:
         return self.format.strip_empty_block(rendered.partition(QUESTION)[2].removeprefix(self.format.cue))
 
     @cached_property
+    def drops_parallel_calls(self) -> bool:
+        """Whether the template silently omits all but the first tool call of a turn."""
+        second = {**PROBE_CALL, "id": "preftune1", "function": {"name": _PROBE_TOOL, "arguments": {}}}
+        rendered = self._render_probe(Message("assistant", "", {"tool_calls": [PROBE_CALL, second]}), {})
+        return self.shows_calls and bool(rendered) and _PROBE_TOOL not in rendered
+
+    @cached_property
     def parser(self) -> TurnParser:
         """The parser of generated turns."""
         return TurnParser(
