@@ -23,6 +23,7 @@ NAMES = [
     "one BOS",
     "EOS on finished responses",
     "responses survive tokenising",
+    "tokens = chat template",
     "every record carries loss",
     "packed = padded",
     "first loss",
@@ -55,7 +56,7 @@ def test_all_lines_pass_on_a_sound_model_and_data(
     read = ("10 records read as kwise: 7 kept", 3) if method in NEEDS_RATINGS else ("9 records read as hh: 7 kept", 2)
     assert read[0] in shown[0] and f"{read[1]} dropped, prompt_too_long" in shown[0]
     if METHODS[method].reference(METHODS[method].options()):
-        assert "policy and reference agree" in shown[6]
+        assert "policy and reference agree" in shown[7]
     assert not (tmp_path / "run").exists()
 
 

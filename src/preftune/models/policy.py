@@ -35,6 +35,8 @@ from preftune.models.vision import verify_image_packing
 class Backbone(nn.Module):
     """The decoder without its head: maps a batch to the hidden states of its packed tokens."""
 
+    is_hybrid = False
+    """Whether it has recurrent or convolution layers, whose state a KV cache does not hold."""
     adapter: LoraAdapter | None = None
     """The LoRA adapter being trained, if any."""
 
@@ -74,7 +76,7 @@ class Backbone(nn.Module):
     def decoder(self) -> Any:
         """The transformers model without its head."""
         if self.hf.base_model is self.hf:  # Llama 4 has another name for its decoder
-            return self.hf.model
+            return self.hf.model if hasattr(self.hf, "model") else self.hf.get_decoder()
         return self.hf.base_model
 
     @contextlib.contextmanager

@@ -59,7 +59,7 @@ def run_checks(setup: OfflineSetup, *, everything: bool) -> Iterator[CheckResult
             turns = [replace(record, loss_mask=None) for record in records]
         yield _check_eos(setup, turns)
         yield _check_round_trip(setup, turns)
-    yield _check_template(setup, turns)
+        yield _check_template(setup, turns)
     yield _check_loss_tokens(records)
     count = 8 if everything else 2
     shortest = sorted(tokenized, key=lambda record: record.tokens)[:count]

@@ -1,4 +1,4 @@
-"""Records to token records: BOS and EOS exactly where they belong, prompts as at inference, responses verbatim, every record counted."""
+"""Records to token records: BOS and EOS exactly where they belong, prompts as at inference, every record counted."""
 
 from __future__ import annotations
 
@@ -264,6 +264,7 @@ def test_tokens_of_a_paddlenlp_row_decode_to_its_dialogue(tmp_path: Path, turns:
 )
 def test_a_response_survives_verbatim(text: str) -> None:
     tokenizer = chat(template=THINKING)
+    tokenizer.use_response_format("verbatim")
     assert text not in tokenizer.tokenizer.apply_chat_template([{"role": "assistant", "content": text}], tokenize=False)
     tokenized_record = only(tokenizer, record(text))
     assert tokenizer.decode(tokenized_record.responses[0]) == text
