@@ -7,7 +7,6 @@ from dataclasses import dataclass, replace
 
 from preftune.data.packing.calls import require_parsable_tool_calls
 from preftune.data.packing.chat import DECODE_CONTEXT_TOKENS, ChatTokenizer
-from preftune.data.packing.reasoning import trailing_opening_tag
 from preftune.data.packing.template import Tools
 from preftune.data.records import Message
 from preftune.models.load import load_tokenizer, locate_model
@@ -38,8 +37,8 @@ class ChatReply:
 class ReplyStream:
     """Turns the tokens that `engine` samples for `prompt_ids` into text, and passes it to `write` in pieces.
 
-    The prompt is a conversation, or a text to continue. If the chat template opens a reasoning block in the prompt, the
-    reply starts with that block's opening tag.
+    The prompt is a conversation, or a text to continue. A reply to a conversation has the format of
+    `ChatTokenizer.decode_response`.
     """
 
     def __init__(
@@ -64,7 +63,7 @@ class ReplyStream:
         self._continues = isinstance(prompt, str)
         self._tail = self.prompt_ids[-DECODE_CONTEXT_TOKENS:]
         self._tail_text = tokenizer.decode(self._tail)
-        self._opening = "" if self._continues else trailing_opening_tag(tokenizer.decode(self._tail, special=True))
+        self._tools = tools
         self._ids: list[int] = []
         self._written = ""
 
@@ -72,9 +71,10 @@ class ReplyStream:
         """Write the rest of the text, and return the reply. `sample` is None if generation was cancelled."""
         if sample is None:
             return ChatReply(self._written, True, len(self.prompt_ids), len(self._ids))
-        text = strip_partial_character(self._decode(sample.ids)[: sample.text_end])
-        if not self._continues:
-            text = self._opening + text.strip()
+        if self._continues:
+            text = strip_partial_character(self._decode(sample.ids)[: sample.text_end])
+        else:
+            text = self._tokenizer.decode_response(self.prompt_ids, sample.ids, sample.text_end, tools=self._tools)
         self._write_up_to(text)
         return ChatReply(text, sample.finish == "length", len(self.prompt_ids), len(sample.ids))
 
@@ -91,11 +91,13 @@ class ReplyStream:
         if end is None:
             longest_stop = max(map(len, self.sampling.stop), default=1)
             end = len(text) - longest_stop + 1  # hold back what may be the start of a stop string
+        end = max(0, end)
+        if self._continues:
+            text = text[:end]
+        else:
+            text = self._tokenizer.decode_response(self.prompt_ids, self._ids, end, tools=self._tools, partial=True)
         # The next token may complete a character or remove trailing whitespace.
-        text = text[: max(0, end)].rstrip("\N{REPLACEMENT CHARACTER} \n")
-        if not self._continues:
-            text = self._opening + text.lstrip()
-        self._write_up_to(text)
+        self._write_up_to(text.rstrip("\N{REPLACEMENT CHARACTER} \n"))
 
     def _write_up_to(self, text: str) -> None:
         if text.startswith(self._written):

@@ -154,7 +154,7 @@ def _extract_extra_fields(turn: Mapping[str, Any]) -> dict[str, Any]:
 
 def _to_journal_line(example: Example, sample: Sample, tokenizer: ChatTokenizer) -> dict[str, Any]:
     """Convert a sample to its journal line."""
-    text = tokenizer.decode_sample(example.prompt, sample.ids, sample.text_end)
+    text = tokenizer.decode_sample(example.prompt, sample.ids, sample.text_end, example.tools)
     line = {
         "prompt": example.id,
         "number": sample.number,

@@ -34,30 +34,32 @@ class TurnDecoder:
     def decode(self, prompt: str, ids: Sequence[int], end: int | None, tools: Tools, partial: bool) -> str:
         """Decode the turn after the text `prompt`, up to the character `end` of its text without special tokens."""
         ids = list(ids)
-        stop_string = ""
+        excess = 0
         if end is not None:
-            stop_string = self._control.tokenizer.decode(ids, skip_special_tokens=True)[end:]
+            excess = max(0, len(self._control.tokenizer.decode(ids, skip_special_tokens=True)) - end)
         turn_end = ""
         if ids and ids[-1] in self._turn_ends and ids[-1] in self._control_ids:
             turn_end = self._control_ids[ids.pop()]
         if not self._parser.reads_markup:
             text = self._decode_text([index for index in ids if index not in self._skipped])
-            text = strip_partial_character(_cut_at_last(text, stop_string))
+            text = strip_partial_character(text[: max(0, len(text) - excess)])
             return self._parser.to_text(prompt, text, partial=partial).strip()
-        text = ""
-        for is_control, run in groupby(ids, self._control_ids.__contains__):
-            if is_control:
-                text += "".join(self._control_ids[index] for index in run)
-            else:
-                text += self._control.hide(self._decode_text(list(run)))
-        text = strip_partial_character(_cut_at_last(text, stop_string))
+        text = strip_partial_character(self._decode_with_markup(ids, excess))
         text = self._parser.to_text(prompt, text, tools, end=turn_end, partial=partial)
         return self._control.show(self._skipped_text.sub("", text)).strip()
 
+    def _decode_with_markup(self, ids: list[int], excess: int) -> str:
+        """Decode with control tokens, escape those that are spelled out, and drop the last `excess` characters."""
+        runs = [(is_control, list(run)) for is_control, run in groupby(ids, self._control_ids.__contains__)]
+        pieces = []
+        for is_control, run in reversed(runs):
+            if is_control:
+                pieces.append("" if excess else "".join(self._control_ids[index] for index in run))
+                continue
+            text = self._decode_text(run)
+            pieces.append(self._control.hide(text[: max(0, len(text) - excess)]))
+            excess = max(0, excess - len(text))
+        return "".join(reversed(pieces))
+
     def _decode_text(self, ids: list[int]) -> str:
         return str(self._control.tokenizer.decode(ids, skip_special_tokens=False))
-
-
-def _cut_at_last(text: str, suffix: str) -> str:
-    """Return the text before the last occurrence of `suffix`, or all of it."""
-    return text.rpartition(suffix)[0] if suffix and suffix in text else text
