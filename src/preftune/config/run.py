@@ -360,7 +360,7 @@ class RunConfig(Section):
         ge=0,
         description=(
             "Weight of the load-balancing loss of a mixture-of-experts model; null = the value in the model's "
-            "config, 0 = off."
+            "config if that sets output_router_logits, 0 = off."
         ),
     )
     max_bad_steps: int = Field(

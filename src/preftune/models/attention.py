@@ -25,6 +25,7 @@ from preftune.data.packing.batch import PackedLayout, move_to_device
 from preftune.distributed.ulysses import SequenceGroup
 from preftune.models.cpu import with_cpu_kernel
 from preftune.models.fused import GPUS
+from preftune.models.recurrent import SegmentTree
 
 PACKED_ATTENTION_NAME = "preftune_tree"
 BLOCK = 128
@@ -40,6 +41,11 @@ class PackedPlan:
     def __init__(self, layout: PackedLayout) -> None:
         self.layout = layout
         self._block_masks: dict[int | None, Any] = {}
+
+    @functools.cached_property
+    def segments(self) -> SegmentTree:
+        """The same row for convolution and recurrent layers."""
+        return SegmentTree(self.layout)
 
     def attend(
         self,
@@ -217,15 +223,15 @@ def attention(
     q_records, k_records, v_records = (x.split(layout.lengths, 1) for x in (q, k, v))
     for (prompt, responses), *qkv in zip(layout.records, q_records, k_records, v_records, strict=True):
         q_parts, k_parts, v_parts = (x.split((prompt, *responses), 1) for x in qkv)
-        out.append(_causal_attention(q_parts[0], k_parts[0], v_parts[0], window, scaling, softcap, sinks))
+        out.append(causal_attention(q_parts[0], k_parts[0], v_parts[0], window, scaling, softcap, sinks))
         for q_response, k_response, v_response in zip(q_parts[1:], k_parts[1:], v_parts[1:], strict=True):
             keys = torch.cat((k_parts[0], k_response), 1)
             values = torch.cat((v_parts[0], v_response), 1)
-            out.append(_causal_attention(q_response, keys, values, window, scaling, softcap, sinks))
+            out.append(causal_attention(q_response, keys, values, window, scaling, softcap, sinks))
     return layout.gathered(torch.cat(out, 1), 1)
 
 
-def _causal_attention(
+def causal_attention(
     q: Tensor, k: Tensor, v: Tensor, window: int | None, scaling: float, softcap: float | None, sinks: Tensor | None
 ) -> Tensor:
     """Attend the [H, n, d] queries of the last n tokens over [Hkv, K, d] keys and values, giving [H, n, d]."""

@@ -157,11 +157,8 @@ def _check_head(model: LanguageModel, record: TokenizedRecord) -> None:
     batch = collate([record]).to(model.backbone.device)
     with torch.no_grad():
         actual = model(batch)
-        was_packed = model.backbone.packed
-        model.backbone.use_packed(False)
-        with model.backbone.precision():
+        with model.backbone.unpacked(), model.backbone.precision():
             logits = model.hf(input_ids=batch.input_ids[None], use_cache=False).logits[0].float()
-        model.backbone.use_packed(was_packed)
     expected = torch.log_softmax(logits, -1)[batch.predict, batch.targets]
     gap = float((actual - expected).abs().max())
     if not gap < 20 * HIDDEN_STATE_TOLERANCE[model.backbone.compute]:

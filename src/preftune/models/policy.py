@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -27,7 +27,11 @@ from preftune.models.attention import PACKED_ATTENTION_NAME as PACKED
 from preftune.models.attention import SequenceParallelPlan, get_attention_plan
 from preftune.models.logprobs import chunked_logprobs
 from preftune.models.lora import LoraAdapter, get_weight_with_adapter
+from preftune.models.padded import decode_by_length
+from preftune.models.padded import to_padded_rows as to_padded_rows
 from preftune.models.positions import get_max_positions, get_static_rope_length, use_rope_for_length
+from preftune.models.recurrent import count_recurrent_layers, enable_hybrid_packing
+from preftune.models.router import Routers
 from preftune.models.scoring import Scoring, read_scoring
 from preftune.models.vision import verify_image_packing
 
@@ -37,6 +41,8 @@ class Backbone(nn.Module):
 
     is_hybrid = False
     """Whether it has recurrent or convolution layers, whose state a KV cache does not hold."""
+    routers: Routers | None = None
+    """Set while the routers of a mixture-of-experts model are observed."""
     adapter: LoraAdapter | None = None
     """The LoRA adapter being trained, if any."""
 
@@ -50,6 +56,8 @@ class Backbone(nn.Module):
         self._takes_positions = "position_ids" in self._takes
         self.max_positions = get_max_positions(model)
         self.same_rope_up_to = get_static_rope_length(model)
+        self.is_hybrid = enable_hybrid_packing(model)
+        self._recurrent_layers = count_recurrent_layers(model)
         self.use_packed(packed and model.config._attn_implementation == PACKED)
 
     def use_packed(self, packed: bool) -> None:
@@ -67,6 +75,23 @@ class Backbone(nn.Module):
             self.hf.set_attn_implementation({"": selected, **parts})
         elif self.hf.config._attn_implementation != selected:
             self.hf.set_attn_implementation(selected)
+
+    @property
+    def decodes_packed(self) -> bool:
+        """Whether sampling can use packed rows with a KV cache."""
+        return self.packed and not self.is_hybrid
+
+    @contextlib.contextmanager
+    def unpacked(self) -> Iterator[None]:
+        """Temporarily use the architecture's own attention, to call the transformers model directly."""
+        was_packed = self.packed
+        if was_packed:
+            self.use_packed(False)
+        try:
+            yield
+        finally:
+            if was_packed:
+                self.use_packed(True)
 
     @property
     def device(self) -> torch.device:
@@ -179,29 +204,48 @@ class Backbone(nn.Module):
         else:
             position_ids = self._packed_image_positions(batch, images)
             image_inputs = self.seen(ids[None], images, [1] * len(images.records))
-        states = self.decoder(
+        scans_before = plan.segments.scans if self._recurrent_layers else 0
+        states = self._decode(
             input_ids=ids[None],
             attention_mask=mask,
             position_ids=position_ids,
-            use_cache=False,
             packed_plan=plan if group is None else SequenceParallelPlan(plan, group),
             **image_inputs,
-        ).last_hidden_state[0]
-        if group is None:
-            return states
-        return group.whole(states, batch.tokens)
+        )
+        # A state that leaks into the next record can be too small for the comparison with padded rows to notice.
+        if self._recurrent_layers and plan.segments.scans - scans_before < self._recurrent_layers:
+            raise ValueError("its recurrent layers cannot restart at the boundaries of records")
+
+        def to_row(values: Tensor) -> Tensor:
+            return values if group is None else group.whole(values, batch.tokens)
+
+        self._observe_routers(batch, to_row)
+        return to_row(states)
 
     def _forward_padded(self, batch: Batch) -> Tensor:
         ids, mask, positions, index = to_padded_rows(batch)
-        inputs = {}
-        if self._takes_positions:
-            inputs["position_ids"] = positions
         if batch.images is not None:
             repeats = [len(responses) for _, responses in batch.layout.records]
-            inputs |= self.seen(ids, batch.images, repeats)
+            inputs = self.seen(ids, batch.images, repeats)
             inputs["position_ids"] = self.image_positions(ids, mask, batch.images, repeats)
-        output = self.decoder(input_ids=ids, attention_mask=mask, use_cache=False, **inputs)
-        return output.last_hidden_state.flatten(0, 1)[index]
+            outputs = [self._decode(input_ids=ids, attention_mask=mask, **inputs)]
+        else:
+            inputs = {"input_ids": ids, "attention_mask": mask}
+            if self._takes_positions:
+                inputs["position_ids"] = positions
+            outputs, index = decode_by_length(self._decode, batch.layout, inputs, index)
+        self._observe_routers(batch, lambda values: values[index], len(outputs))
+        return torch.cat(outputs)[index]
+
+    def _decode(self, **inputs: Any) -> Tensor:
+        """Call the decoder, and return the [rows * length, D] hidden states."""
+        with self.routers.capture() if self.routers and torch.is_grad_enabled() else contextlib.nullcontext():
+            states: Tensor = self.decoder(**inputs, use_cache=False).last_hidden_state
+        return states.flatten(0, 1)
+
+    def _observe_routers(self, batch: Batch, to_row: Callable[[Tensor], Tensor], calls: int = 1) -> None:
+        if self.routers is not None:
+            self.routers.add(batch.layout, to_row, calls)
 
     def seen(self, ids: Tensor, images: BatchImages, times: Sequence[int]) -> dict[str, Tensor]:
         """Return the decoder's image arguments for rows of tokens, with record n's images repeated `times[n]` times."""
@@ -237,28 +281,6 @@ _TOKEN_TYPE_ARGUMENTS = ("mm_token_type_ids", "token_type_ids")
 def _linear_in_fp32(layer: nn.Linear, x: Tensor) -> Tensor:
     bias = None if layer.bias is None else layer.bias.float()
     return F.linear(x, layer.weight.float(), bias)
-
-
-def to_padded_rows(batch: Batch) -> tuple[Tensor, Tensor, Tensor, Tensor]:
-    """Convert the batch to plain right-padded rows of prompt + response.
-
-    Returns ids, mask and positions, each [R, L], and [T] the position of each packed token in the flattened rows.
-    A prompt's tokens are read from its first response's row.
-    """
-    rows = batch.layout.rows()
-    packed = batch.layout.spread(batch.input_ids)
-    longest = max(prompt + size for _, prompt, _, size in rows)
-    ids = packed.new_zeros((len(rows), longest))
-    mask = torch.zeros_like(ids)
-    index = torch.empty_like(packed)
-    for i, (prompt_start, prompt, start, size) in reversed(list(enumerate(rows))):
-        ids[i, :prompt] = packed[prompt_start : prompt_start + prompt]
-        ids[i, prompt : prompt + size] = packed[start : start + size]
-        mask[i, : prompt + size] = 1
-        index[prompt_start : prompt_start + prompt] = torch.arange(prompt, device=index.device) + i * longest
-        index[start : start + size] = torch.arange(prompt, prompt + size, device=index.device) + i * longest
-    positions = torch.arange(longest, device=ids.device).expand_as(ids)
-    return ids, mask, positions, batch.layout.gathered(index)
 
 
 class _WithBackbone(nn.Module):

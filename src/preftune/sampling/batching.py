@@ -177,7 +177,7 @@ class ContinuousBatcher:
     def _must_run_alone(self, request: BatchedRequest) -> bool:
         """Return whether a request cannot share a packed row, or may change how the model is run."""
         backbone = self.model.backbone
-        if not backbone.packed or request.sampling.logits is not None:
+        if not backbone.decodes_packed or request.sampling.logits is not None:
             return True
         if get_prompt_images(request.prompt) is not None and not backbone.proven:
             return True

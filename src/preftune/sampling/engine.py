@@ -142,7 +142,7 @@ class LocalEngine:
         """Yield the requested responses to prompts that all use the same RoPE frequencies."""
         needed = [i for i in range(len(prompts)) if requested[i]]
         waiting = deque(sorted(needed, key=lambda i: (-len(prompts[i]), i)))
-        if not self.model.backbone.packed:
+        if not self.model.backbone.decodes_packed:
             yield from generate_with_transformers(self, prompts, requested, waiting, sampling, seed, should_stop)
             return
         self.model.eval()
@@ -511,7 +511,7 @@ def _generate_batch(
     saved_config = model.generation_config
     model.generation_config = GenerationConfig()  # the model's defaults could change what is sampled
     try:
-        with backbone.precision():
+        with backbone.unpacked(), backbone.precision():
             model.generate(
                 ids,
                 **image_inputs,

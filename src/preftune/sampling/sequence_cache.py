@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from preftune.models.attention import AttentionPlan, _causal_attention
+from preftune.models.attention import AttentionPlan, causal_attention
 from preftune.sampling.kv_cache import DecodePlan, KVCache
 
 SMALLEST_BLOCK_TOKENS = 256
@@ -131,7 +131,7 @@ class ChunkPlan:
         keys[:, :, self.start : end] = k.mT
         values[:, self.start : end] = v
         visible_keys = keys[:, :, :end].mT.contiguous()
-        return _causal_attention(q.to(v.dtype), visible_keys, values[:, :end], window, scaling, softcap, sinks)
+        return causal_attention(q.to(v.dtype), visible_keys, values[:, :end], window, scaling, softcap, sinks)
 
 
 class ConcatenatedPlan:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, ClassVar
 
@@ -22,6 +23,7 @@ from preftune.losses.metrics import Metrics
 from preftune.methods import Outputs, RecordLoss
 from preftune.models.layout import sequence_parallel_unsupported_error
 from preftune.models.policy import LanguageModel, RewardModel
+from preftune.training.experts import ExpertBalancer, make_expert_balancer
 from preftune.training.fsdp import free_gathered_weights, is_sharded
 from preftune.training.optimizer import get_optimizer_state, load_optimizer_state
 from preftune.training.reference import MovingReference, Reference, RunningAverage
@@ -214,12 +216,25 @@ class Learner(BaseLearner):
     sync_each_microbatch: bool = True
     parameters: dict[str, Tensor] = field(init=False)
     sharded: bool = field(init=False)
+    balancer: ExpertBalancer | None = field(default=None, init=False)
 
     def __post_init__(self) -> None:
-        if self.world.sequence and not self.model.backbone.packed:
+        if self.world.sequence and (not self.model.backbone.packed or self.model.backbone.is_hybrid):
             raise sequence_parallel_unsupported_error(self.model.hf.config)
         self.sharded = is_sharded(self.model)
         self.parameters = {name: p for name, p in self.model.named_parameters() if p.requires_grad}
+
+    def balance_experts(self, coefficient: float | None) -> None:
+        """Log the expert load of a mixture-of-experts model, and add its load-balancing loss with this weight."""
+        self.balancer = make_expert_balancer(self.model.backbone, coefficient)
+
+    def step(self, records: Sequence[Any], index: int, should_stop: Callable[[], bool] = lambda: False) -> StepResult:
+        """Take an optimizer step, and add the expert load to its metrics."""
+        if self.balancer is None:
+            return super().step(records, index, should_stop)
+        self.balancer.reset_load()
+        result = super().step(records, index, should_stop)
+        return replace(result, metrics=result.metrics | self.balancer.summarize_load(self.world))
 
     def outputs(self, batch: Batch) -> Outputs:
         """Run policy and reference on a micro-batch. Outputs are on the batch's device, not always the model's."""
@@ -242,8 +257,11 @@ class Learner(BaseLearner):
 
         `survey` is the step-wide statistic that the loss may need, and `progress` the completed share of the run.
         """
-        outputs = replace(self.outputs(batch), survey=survey, progress=progress)
+        with self.balancer.observe(batch) if self.balancer else nullcontext():
+            outputs = replace(self.outputs(batch), survey=survey, progress=progress)
         loss, metrics = self.record_loss(outputs, batch, self.options)
+        if self.balancer is not None:
+            loss, metrics = self.balancer.add_loss(loss, metrics, batch)
         if batch.idle:
             return loss * 0, {}
         return loss, metrics

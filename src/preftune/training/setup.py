@@ -251,7 +251,6 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
     ]
     if advice:
         notices.append(advice)
-    notices += model.backbone.notices
     for record in records:
         model.backbone.require_positions(len(record.prompt) + max(map(len, record.responses)), record.where)
     learner = Learner(
@@ -263,6 +262,8 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
         clip_norm=config.clip_norm,
         sync_each_microbatch=config.sync_each_microbatch,
     )
+    learner.balance_experts(config.router_aux_loss_coef)
+    notices += model.backbone.notices
     if config.average is not None:
         learner.average = RunningAverage(learner.parameters, config.average)
     if uses_reference:

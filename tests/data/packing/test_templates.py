@@ -27,7 +27,15 @@ STRICT = (  # as Gemma 2
 FORGETS = (
     "{% for m in messages if m.role != 'system' %}" + tiny.TEMPLATE.partition("%}")[2]
 )  # leaves system turns out without a word
-CONTROL = ("<|im_start|>", "<|im_end|>", "<｜User｜>", "<｜Assistant｜>", "<start_of_turn>", "<end_of_turn>")
+CONTROL = (
+    "<|im_start|>",
+    "<|im_end|>",
+    "<｜User｜>",
+    "<｜Assistant｜>",
+    "<｜end▁of▁sentence｜>",
+    "<start_of_turn>",
+    "<end_of_turn>",
+)
 ANSWERS = {
     "whole": Response("<think>\nTwo and two.\n</think>\n\nFour."),
     "without its first tag": Response("Two and two.\n</think>\n\nFour."),
@@ -141,7 +149,7 @@ def test_an_answer_without_thought_closes_the_one_that_the_prompt_opens() -> Non
     chat = published("deepseek_r1_distill")
     row = Example((Message("user", "2 + 2?"),), (Response("Four."), Response("Two and", finished=False)))
     record = chat.encode(row, None)
-    assert chat.decode(record.responses[0], special=True) == "\n</think>\n\nFour.<|end|>"
+    assert chat.decode(record.responses[0], special=True) == "\n</think>\n\nFour.<｜end▁of▁sentence｜>"
     assert chat.decode(record.responses[1], special=True) == "Two and"  # cut in its thought
 
 

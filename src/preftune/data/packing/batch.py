@@ -24,6 +24,8 @@ from preftune.utils.device import float64_device as exact_device
 
 MIN_SHARED_PREFIX = 8
 """Minimum length in tokens of a shared prefix. Sharing a shorter one costs more time than it saves."""
+MIN_SAVED_PADDING = 128
+"""Number of padding tokens that another group of sequences must save to be worth its own call."""
 
 
 def move_to_device(values: np.ndarray | Tensor, device: torch.device) -> Tensor:
@@ -408,6 +410,20 @@ def shared_prefix_length(prompts: Sequence[np.ndarray]) -> int:
         if len(differs):
             length = int(differs[0])
     return length if length >= MIN_SHARED_PREFIX else 0
+
+
+def group_by_length(lengths: Sequence[int]) -> list[list[int]]:
+    """Group the indices of sequences, longest first, so that padding each group to its longest wastes little."""
+    order = sorted(range(len(lengths)), key=lambda index: -lengths[index])
+    groups: list[list[int]] = []
+    width = 0
+    for rank, index in enumerate(order):
+        saved = width - lengths[index]
+        if not groups or (4 * saved >= width and saved * (len(order) - rank) >= MIN_SAVED_PADDING):
+            groups.append([])
+            width = lengths[index]
+        groups[-1].append(index)
+    return groups
 
 
 def plan_microbatches(tokenized: Sequence[TokenizedRecord], tokens_per_microbatch: int) -> list[list[int]]:

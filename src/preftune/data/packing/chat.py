@@ -429,7 +429,7 @@ class ChatTokenizer:
         turns = self.as_turns(prompt)
         if prompt and not isinstance(turns, str):
             try:
-                rendered = self.template.prompt(self._adapt_history(turns), tools)
+                rendered = self.template.prompt(turns)
             except ChatTemplateError:
                 rendered = ""
             return self._decode_turn(rendered[-200:], ids, end, tools, False)

@@ -401,6 +401,7 @@ def make_learner(
         pretraining=pretraining,
         coefficients=initial_coefficients(config, shared),
     )
+    learner.balance_experts(config.router_aux_loss_coef)
     if policy_gradient.critic:
         learner.critic_warmup = options.critic_warmup
         learner.critic_lr_scale = 9.0
