@@ -4,21 +4,29 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from preftune.data.packing import reasoning
 from preftune.data.packing.rendering import RenderedResponse
+from preftune.data.packing.template import ChatTemplate, Tools
 from preftune.data.records import Example, Message, Response
 from preftune.errors import UserError
 from preftune.runs.manifest import read_manifest
 from preftune.runs.model_card import is_trained_by_preftune
 
-if TYPE_CHECKING:
-    from preftune.data.packing.chat import ChatTokenizer
+
+class PromptRenderer(Protocol):
+    """The part of `ChatTokenizer` that this module uses."""
+
+    template: ChatTemplate
+    answer_lead: str
+
+    def render_prompt(self, prompt: str | Sequence[Message], tools: Tools) -> str: ...
+    def clean_response(self, example: Example, turns: str | Sequence[Message], response: Response) -> str | None: ...
 
 
 def render_verbatim(
-    chat: ChatTokenizer, example: Example, turns: str | Sequence[Message]
+    chat: PromptRenderer, example: Example, turns: str | Sequence[Message]
 ) -> tuple[str, list[RenderedResponse | None]]:
     """Return the rendered prompt, and each response's own text as its continuation."""
     responses = [chat.template.spoken(response) for response in example.responses]
@@ -30,7 +38,7 @@ def render_verbatim(
 
 
 def append_verbatim(
-    chat: ChatTokenizer, example: Example, turns: str | Sequence[Message], prompt: str, response: Response
+    chat: PromptRenderer, example: Example, turns: str | Sequence[Message], prompt: str, response: Response
 ) -> RenderedResponse | None:
     """Return the response's own text as the continuation. Only calls and separate reasoning use the template."""
     if chat.template.writes(response):

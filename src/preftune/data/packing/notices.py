@@ -3,17 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from preftune.data.packing.rendering import has_reasoning
+from preftune.data.packing.template import ChatTemplate
 from preftune.data.records import Example, Message
 from preftune.language import listed, t
 
-if TYPE_CHECKING:
-    from preftune.data.packing.chat import ChatTokenizer
+
+class PromptFormatter(Protocol):
+    """The part of `ChatTokenizer` that this module uses."""
+
+    has_template: bool
+    template: ChatTemplate
+
+    @property
+    def keeps_plain_prompts(self) -> bool: ...
+    @property
+    def trains_non_thinking_mode(self) -> bool: ...
+    def as_turns(self, prompt: str | Sequence[Message]) -> str | Sequence[Message]: ...
+    def formatted(self, prompt: str) -> bool: ...
+    def takes(self, example: Example) -> bool: ...
 
 
-def describe_prompt_handling(chat: ChatTokenizer, examples: Sequence[Example]) -> list[str]:
+def describe_prompt_handling(chat: PromptFormatter, examples: Sequence[Example]) -> list[str]:
     """Return notices about how the chat template treats plain prompts, system turns and missing reasoning."""
     if not chat.has_template:
         return []
@@ -44,7 +57,7 @@ def describe_prompt_handling(chat: ChatTokenizer, examples: Sequence[Example]) -
     return [*lines, listed(sentences, " ")]
 
 
-def _describe_thinking_mode(chat: ChatTokenizer, examples: Sequence[Example]) -> list[str]:
+def _describe_thinking_mode(chat: PromptFormatter, examples: Sequence[Example]) -> list[str]:
     if not chat.trains_non_thinking_mode:
         return []
     chats = [one for one in examples if one.responses and not isinstance(chat.as_turns(one.prompt), str)]
@@ -56,7 +69,7 @@ def _describe_thinking_mode(chat: ChatTokenizer, examples: Sequence[Example]) ->
     return [t(text, count)] if count else []
 
 
-def responses_continue_prompts(chat: ChatTokenizer, examples: Sequence[Example]) -> bool:
+def responses_continue_prompts(chat: PromptFormatter, examples: Sequence[Example]) -> bool:
     """Return whether most responses continue their prompt's text after a space or colon. True without responses."""
     total = continuing = 0
     for example in examples:

@@ -5,22 +5,19 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 
 from preftune.config.choices import OnError
 from preftune.data.dataset import SKIP_HINT, Dataset, DroppedRow, may_drop_rows
-from preftune.data.packing.template import ChatTemplateError
+from preftune.data.packing.template import ChatTemplate, ChatTemplateError
 from preftune.data.packing.tokenized_record import TokenizedRecord, join_turns, tie_identical_responses
 from preftune.data.reasons import TEMPLATE_REFUSED, get_reason_meaning
 from preftune.data.records import Example, Message, Response
 from preftune.data.tables.values import IMAGE_FILE_NAME
 from preftune.errors import UserError
 from preftune.language import t
-
-if TYPE_CHECKING:
-    from preftune.data.packing.chat import ChatTokenizer
 
 log = logging.getLogger(__name__)
 
@@ -38,8 +35,21 @@ class TokenizedCounts:
     """Responses tokenized separately, because joint tokenization would change the prompt's last tokens."""
 
 
+class RecordEncoder(Protocol):
+    """The part of `ChatTokenizer` that this module uses."""
+
+    template: ChatTemplate
+    adds_bos: bool
+
+    def takes(self, example: Example) -> bool: ...
+    def render_record(self, example: Example) -> object: ...
+    def encode(
+        self, example: Example, max_length: int | None, counts: TokenizedCounts | None = None
+    ) -> TokenizedRecord | str: ...
+
+
 def tokenize_records(
-    chat: ChatTokenizer,
+    chat: RecordEncoder,
     data: Dataset | Iterable[Example],
     max_length: int | None,
     keep: Callable[[TokenizedRecord], TokenizedRecord | str],
@@ -89,7 +99,7 @@ def tokenize_records(
 
 
 def _tokenize_conversation(
-    chat: ChatTokenizer,
+    chat: RecordEncoder,
     turns: Sequence[Example],
     max_length: int | None,
     keep: Callable[[TokenizedRecord], TokenizedRecord | str],
@@ -124,7 +134,7 @@ def _tokenize_conversation(
 
 
 def _tokenize_plain_text(
-    chat: ChatTokenizer,
+    chat: RecordEncoder,
     example: Example,
     max_length: int | None,
     keep: Callable[[TokenizedRecord], TokenizedRecord | str],
@@ -155,7 +165,7 @@ def _tokenize_plain_text(
 
 
 def select_renderable(
-    chat: ChatTokenizer, examples: Sequence[Example], on_error: OnError
+    chat: RecordEncoder, examples: Sequence[Example], on_error: OnError
 ) -> tuple[list[Example], list[str]]:
     """Return the records whose prompts the chat template can render, and a notice about the others."""
     kept: list[Example] = []
@@ -175,7 +185,7 @@ def select_renderable(
     return kept, [t(text, len(refused), len(examples), get_reason_meaning(TEMPLATE_REFUSED), places)]
 
 
-def _refusal(chat: ChatTokenizer, example: Example) -> ChatTemplateError:
+def _refusal(chat: RecordEncoder, example: Example) -> ChatTemplateError:
     """Return the template's error for a record that it is known to reject."""
     for turn in split_turns(example):
         try:
@@ -185,7 +195,7 @@ def _refusal(chat: ChatTokenizer, example: Example) -> ChatTemplateError:
     raise AssertionError(f"{example.where}: the template refuses no turn of this record")
 
 
-def _locate_rejection(chat: ChatTokenizer, example: Example) -> str:
+def _locate_rejection(chat: RecordEncoder, example: Example) -> str:
     """Return the location of a rejected record, with the offending turn."""
     refused = _refusal(chat, example)
     index = chat.template.find_rejected_turn(refused)
@@ -195,7 +205,7 @@ def _locate_rejection(chat: ChatTokenizer, example: Example) -> str:
     return place + t(" turn {at} ({role})", index + 1, refused.turns[index].role)
 
 
-def _check_rejection_limit(chat: ChatTokenizer, refused: Sequence[Example], total: int, on_error: OnError) -> None:
+def _check_rejection_limit(chat: RecordEncoder, refused: Sequence[Example], total: int, on_error: OnError) -> None:
     """Raise `UserError` if all records are rejected, or more than `on_error` allows."""
     if may_drop_rows(len(refused), total, on_error):
         return
