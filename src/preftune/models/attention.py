@@ -389,6 +389,10 @@ class SlidingWindow:
 
     tokens: int
 
+    def __getitem__(self, index: object) -> SlidingWindow:
+        """Gemma 4 slices its masks to the positions that need logits, which here are all."""
+        return self
+
 
 def _make_sliding_window_mask(
     *args: Any, config: Any = None, local_size: int | None = None, **options: Any
