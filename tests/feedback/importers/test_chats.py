@@ -127,9 +127,11 @@ def test_every_layout_of_librechat_gives_the_same_pair(project: Engine, tmp_path
 
 
 def test_the_command_imports_a_chat_export(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    (tmp_path / "chats.json").write_text(json.dumps([webui_chat()]))
+    (tmp_path / "chats.json").write_text(json.dumps([webui_feedback("a1", 1, rating=-1)]))
     assert run(["feedback", "import", str(tmp_path / "chats.json"), "--project", str(tmp_path / "project")]) == 0
     assert "Open WebUI: 4 answers added" in capsys.readouterr().out
+    assert run(["feedback", "report", str(tmp_path / "project")]) == 0
+    assert "End users gave m 0 thumbs up and 1 down." in capsys.readouterr().out
 
 
 def test_a_damaged_export_gets_one_line(project: Engine, tmp_path: Path) -> None:

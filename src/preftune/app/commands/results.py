@@ -30,13 +30,18 @@ def report(
     """Show inter-annotator agreement, the model ranking, and length and position bias."""
     require_packages("sqlalchemy")
     from preftune.feedback.database import open_existing_database, snapshot_database
+    from preftune.feedback.deployments import count_thumbs_by_model
     from preftune.feedback.report import build_project_report as report_of
 
-    result = report_of(snapshot_database(open_existing_database(project)), task)
+    snapshot = snapshot_database(open_existing_database(project))
+    result = report_of(snapshot, task)
     if as_json:
         print_result(json.dumps(result.to_json(), indent=2, ensure_ascii=False))
     else:
         _print_report(result)
+        for model, (_, up, down) in ({} if task else count_thumbs_by_model(snapshot)).items():
+            if up + down:
+                print_result(t("End users gave {model} {up} thumbs up and {down} down.", model, up, down))
 
 
 MAX_INTERVAL_WIDTH = 10
