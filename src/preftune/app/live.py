@@ -132,7 +132,12 @@ def decide_candidate(
 @router.post("/rollback")
 def roll_back(request: Request, person: Admin, model: ModelId) -> Response:
     """Make the previous model live again."""
-    deployments.roll_back(get_engine(request), model, person.id)
+    engine = get_engine(request)
+    models = {deployed.id: deployed for deployed in deployments.list_models(engine)}
+    previous = models.get(models[model].previous or 0) if model in models else None
+    if previous and Path(previous.location).is_absolute() and not Path(previous.location).exists():
+        raise UserError(t("the files of {name} were deleted", previous.name), fix="Choose another model.")
+    deployments.roll_back(engine, model, person.id)
     return redirect("/live")
 
 
