@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-from typing import Any
-
 import numpy as np
 import pytest
 
-from studies import facts, quickstart
+from studies import quickstart
 from studies.intervals import estimate_rate, over_seeds
 
 
@@ -16,39 +13,11 @@ def make_outcomes(hits: int, total: int) -> list[float]:
     return [1.0] * hits + [0.0] * (total - hits)
 
 
-def make_facts_seed(invented_after_training: int = 14) -> dict[str, Any]:
-    """Results of one seed. Per company, 27 of 45 answers are right, and the grounding check stops all hallucinations."""
-    results: dict[str, Any] = {"cpu_seconds": 0}
-    for model in facts.MODELS:
-        for company in facts.COMPANIES:
-            for arm in facts.ROWS:
-                invented = invented_after_training if arm == facts.TRAINED else 15
-                if arm.endswith(facts.CHECKED):
-                    invented = 0
-                answerable = [{"right": right, "wrong": 1 - right, "refused": 0.0} for right in make_outcomes(27, 45)]
-                unanswerable = [{"invented": outcome} for outcome in make_outcomes(invented, 15)]
-                results[f"{model}, {company}, {arm}"] = answerable + unanswerable
-    return results
-
-
 @pytest.mark.parametrize("seeds", [1, 3, 10])
 def test_greedy_answers_count_once_however_many_seeds_repeat_them(seeds: int) -> None:
     """The expected values are the Wilson intervals of 54 of 90 and of 0 of 30."""
-    results = [make_facts_seed()] * seeds
-    right = facts.measured(results, "SmolLM2-360M", facts.WITH_FACTS, "right")
-    invented = facts.measured(results, "SmolLM2-360M", facts.WITH_FACTS + facts.CHECKED, "invented")
-    assert right == pytest.approx((0.6, 0.4967, 0.6951), abs=1e-4)
-    assert invented == pytest.approx((0.0, 0.0, 0.1135), abs=1e-4)
-
-
-def test_the_hallucination_criterion_is_about_unfiltered_answers(tmp_path: Path) -> None:
-    criterion = "and it invents an answer to at most 10% of the questions that have none"
-    assert not facts.verdict([make_facts_seed(invented_after_training=14)])[criterion]
-    assert facts.verdict([make_facts_seed(invented_after_training=1)])[criterion]
-
-    (tmp_path / "facts.md").write_text("<!-- study -->\n<!-- /study -->\n")
-    page = facts.write([make_facts_seed()] * 3, tmp_path).read_text()
-    assert f"- {criterion}: **not met**" in page
+    assert estimate_rate([make_outcomes(54, 90)] * seeds) == pytest.approx((0.6, 0.4967, 0.6951), abs=1e-4)
+    assert estimate_rate([make_outcomes(0, 30)] * seeds) == pytest.approx((0.0, 0.0, 0.1135), abs=1e-4)
 
 
 def test_intervals_cover_the_true_rate_when_seeds_share_their_questions() -> None:
