@@ -79,6 +79,27 @@ def test_a_contradicted_sentence_fails_the_answer_and_is_named() -> None:
     assert ("Returns: The cocoa contains milk.", "The cocoa is free of milk.") in model.seen
 
 
+@pytest.mark.parametrize(
+    ("true_sentences", "last", "contradicted", "is_grounded"),
+    [
+        (3, "Boots are popular.", 0.0, True),
+        (2, "Boots are popular.", 0.0, False),
+        (3, "The cocoa is free of milk.", 0.95, False),
+        (3, "Return boots within 90 days.", 0.0, False),
+    ],
+)
+def test_a_long_answer_may_have_an_unverified_sentence_but_no_refuted_one(
+    true_sentences: int, last: str, contradicted: float, is_grounded: bool
+) -> None:
+    class Model(StandIn):
+        def predict(self, pairs: Sequence[TextPair]) -> list[Entailment]:
+            return [Entailment(0.0, contradicted) if claim == last else Entailment(0.9, 0.0) for _, claim in pairs]
+
+    sentences = ["Boots can be returned.", "The cocoa has milk.", "We take boots back."][:true_sentences]
+    verdict = GroundednessJudge(Model()).check("", " ".join([*sentences, last]), [RETURNS])
+    assert (verdict.is_grounded, verdict.unsupported) == (is_grounded, (last,))
+
+
 def test_a_bare_no_needs_a_contradiction() -> None:
     judge = GroundednessJudge(StandIn("You can return boots."))
     assert judge.check("Can I return boots?", "Yes.", [RETURNS]).is_grounded

@@ -52,7 +52,7 @@ class ClaimChecker:
 def find_hallucinations(
     records: Sequence[Example], documents: str | Path | None = None, known: Iterable[str] = ()
 ) -> dict[str, Sequence[Sequence[str]]]:
-    """Return the unsupported sentences of each answer, by record id. Empty if there is nothing to check against.
+    """Return the unsupported sentences of each ungrounded answer, by record id. Empty without any source.
 
     The sources are the passages in the prompt and in `documents`. For an answer that was resampled or replaced, the
     model's first answer counts. Without any documents, `known` texts such as the training data are the sources: they
@@ -72,7 +72,8 @@ def find_hallucinations(
     verdicts = iter(check_with_progress(judge, queries))
     unsupported: dict[str, Sequence[Sequence[str]]] = {}
     for record in records:
-        unsupported[record.id] = [list(verdict.unsupported) for verdict in islice(verdicts, len(record.responses))]
+        answers = islice(verdicts, len(record.responses))
+        unsupported[record.id] = [[] if verdict.is_grounded else list(verdict.unsupported) for verdict in answers]
     return unsupported
 
 

@@ -79,7 +79,8 @@ def extract_claims(answer: str, question: str = "", fallback: str = "") -> list[
     statements = []
     for sentence in sentences:
         introduces_list = sentence.endswith((":", "：")) and sentence != sentences[-1]
-        if introduces_list or sentence.endswith(("?", "？")):
+        is_list_number = re.fullmatch(r"\d\d?[.)]", sentence) and sentence != sentences[-1]
+        if introduces_list or is_list_number or sentence.endswith(("?", "？")):
             continue
         if not is_abstention(sentence, fallback) and not is_courtesy(sentence):
             statements.append(sentence)
@@ -95,7 +96,8 @@ def _build_claims(sentence: str, question: str, statements: list[str]) -> list[C
     polarity = _POLARITY.match(sentence)
     body = sentence[polarity.end() :] if polarity else sentence
     has_body = not polarity or bool(find_content_words(body))
-    if question and has_body and len(statements) == 1 and count_words(body) <= MAX_FRAGMENT_WORDS:
+    is_fragment = has_body and count_words(body) <= MAX_FRAGMENT_WORDS
+    if question and is_fragment and (polarity or len(statements) == 1):
         return [Claim(sentence, f"{question} {sentence}", includes_question=True)]
     claims = [Claim(sentence, body[:1].upper() + body[1:])] if has_body else []
     if polarity and question and not _restates_question(" ".join(statements), question):

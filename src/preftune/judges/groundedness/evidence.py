@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -106,6 +107,7 @@ class Evidence:
 
     def __init__(self, passages: Sequence[str]) -> None:
         self.lines = [line for passage in dict.fromkeys(passages) for line in split_passage(passage)]
+        self._digits = {digits for passage in passages for digits in re.findall(r"\d+", passage)}
         frequency = Counter(stem for line in self.lines for stem in line.stems)
         self._idf = {stem: math.log(1 + len(self.lines) / count) for stem, count in frequency.items()}
 
@@ -162,7 +164,11 @@ class Evidence:
             if _contains(asked, quantity):
                 continue
             lines = [line for line in self.lines if _contains(line.quantities, quantity)]
-            if not lines or self._is_from_wrong_cell(quantity, lines, stated, claim, question):
+            if lines and self._is_from_wrong_cell(quantity, lines, stated, claim, question):
+                return False
+            # Digits without a unit can be a name that is written in another way: "401(k)" for "401k".
+            digits = set(re.findall(r"\d+", claim[quantity.start : quantity.end]))
+            if not lines and (quantity.unit or not digits <= self._digits):
                 return False
         return True
 

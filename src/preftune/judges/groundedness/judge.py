@@ -6,7 +6,7 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import NamedTuple
 
@@ -31,8 +31,12 @@ MODEL_VARIABLE = "PREFTUNE_GROUNDEDNESS_MODEL"
 """The environment variable that selects the judge's model."""
 OVERLAP = "overlap"
 """The name of the judge that needs no model."""
-MIN_GROUNDEDNESS = 0.5
-"""A claim is supported, and an answer is grounded, from this score on."""
+MIN_GROUNDEDNESS = 0.4
+"""A claim is supported, and an answer is grounded, from this score on. Chosen in `studies/grounding`."""
+CLAIMS_PER_TOLERATED_MISS = 4
+"""One in this many claims may be unsupported, because entailment models miss about one true sentence in ten."""
+MIN_CONTRADICTION = 0.9
+"""A claim is refuted if each premise contradicts it with this probability. A refuted claim is never tolerated."""
 MIN_OVERLAP = 0.6
 """Without a model, a claim is supported if this share of its words is in the passages."""
 _MAX_CACHED_PAIRS = 50_000
@@ -52,9 +56,9 @@ class GroundednessVerdict:
     """The result of checking one answer."""
 
     score: float
-    """From 0 to 1. An answer without claims, such as a greeting or an abstention, has 1."""
+    """The support of the weakest claim that is not tolerated, from 0 to 1. An answer without claims has 1."""
     unsupported: tuple[str, ...] = ()
-    """The sentences that the passages do not support."""
+    """The sentences that the passages do not support. A long answer can have some and still be grounded."""
     claims: tuple[Claim, ...] = ()
     passages: tuple[str, ...] = ()
     """The passages that support the other sentences."""
@@ -77,16 +81,21 @@ class _ClaimCheck:
     has_valid_numbers: bool
     premises: list[str]
     """Tried in order until one supports the claim."""
-    entailment: Entailment | None = None
+    entailments: list[Entailment] = field(default_factory=list)
 
     @property
     def support(self) -> float:
         if not self.lines or not self.has_valid_numbers:
             return 0.0
-        if self.entailment is None:
+        if not self.entailments:
             # Overlap cannot tell "yes" from "no", so a bare one is never supported.
             return float(self.overlap >= MIN_OVERLAP)
-        return self.entailment.contradicted if self.claim.is_denial else self.entailment.entailed
+        return max(scores.contradicted if self.claim.is_denial else scores.entailed for scores in self.entailments)
+
+    @property
+    def is_refuted(self) -> bool:
+        against = [scores.entailed if self.claim.is_denial else scores.contradicted for scores in self.entailments]
+        return not self.has_valid_numbers or min(against, default=0.0) >= MIN_CONTRADICTION
 
 
 class GroundednessJudge:
@@ -137,7 +146,7 @@ class GroundednessJudge:
         while checks:
             pairs = [(check.premises.pop(0), check.claim.hypothesis) for check in checks]
             for check, entailment in zip(checks, self._predict(model, pairs), strict=True):
-                check.entailment = entailment
+                check.entailments.append(entailment)
             checks = [check for check in checks if check.premises and check.support < MIN_GROUNDEDNESS]
 
     def _predict(self, model: EntailmentModel, pairs: Sequence[TextPair]) -> list[Entailment]:
@@ -217,7 +226,9 @@ def _build_verdict(query: GroundednessQuery, checks: Sequence[_ClaimCheck], noti
         return GroundednessVerdict(1.0, abstains=abstains)
     unsupported = [check.claim.sentence for check in checks if check.support < MIN_GROUNDEDNESS]
     passages = [check.lines[0].passage for check in checks if check.support >= MIN_GROUNDEDNESS]
-    score = min(check.support for check in checks)
+    supports = sorted(check.support for check in checks)
+    tolerated = 0 if any(check.is_refuted for check in checks) else len(checks) // CLAIMS_PER_TOLERATED_MISS
+    score = supports[tolerated]
     claims = tuple(check.claim for check in checks)
     return GroundednessVerdict(
         score, tuple(dict.fromkeys(unsupported)), claims, tuple(dict.fromkeys(passages)), notice=notice
