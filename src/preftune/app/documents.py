@@ -53,6 +53,7 @@ def _render_documents(
         400 if errors else 200,
         documents=documents.list_documents(project),
         facts=facts,
+        keywords_only=bool(facts and facts.describe_fallback()),
         errors=errors,
         asked=question.strip(),
         found=facts.about(question) if facts and question.strip() else [],
@@ -95,6 +96,7 @@ def _store_documents(project: Path, files: Sequence[tuple[str, IO[bytes]]], inst
             documents.save_document(project, name, content, instead)
         except UserError as error:
             errors.append(error)
+    documents.index_in_background(project)
     return tuple(errors)
 
 

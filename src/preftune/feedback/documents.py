@@ -6,7 +6,8 @@ import os
 import re
 import secrets
 import shutil
-from collections import Counter
+import threading
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -16,7 +17,7 @@ from sqlalchemy import Engine
 from preftune.data.formats.turns import as_turns
 from preftune.data.records import Example
 from preftune.data.retrieval import FALLBACK_REPLY_FILE, Retriever, list_document_files, open_retriever
-from preftune.data.retrieval.documents import read_passages_cached
+from preftune.data.retrieval.loading import evict_document, load_documents
 from preftune.data.tables.values import is_project_image
 from preftune.errors import UserError
 from preftune.feedback.database import DATABASE_FILE, back_up_database, get_project_id
@@ -40,6 +41,8 @@ class Document:
     name: str
     passages: int
     problem: str = ""
+    notices: tuple[str, ...] = ()
+    """What was guessed or left out."""
 
 
 def get_project_folder(engine: Engine, runs: Path) -> Path:
@@ -105,20 +108,27 @@ def add_context_to_prompt(prompt: Any, facts: Retriever) -> Any:
 
 def list_documents(project: Path) -> list[Document]:
     """List a project's documents by name."""
-    retriever = open_project_retriever(project)
     folder = get_documents_folder(project)
-    passage_counts = Counter[str]()
-    if retriever:
-        passage_counts.update(passage.source for passage in retriever.passages())
+    files = list_document_files(folder)
     listing = []
-    for file in list_document_files(folder):
+    for file, loaded in zip(files, load_documents(files), strict=True):
         problem = ""
-        if not passage_counts[file.name]:
-            result = read_passages_cached(file, file.stat().st_mtime_ns, file.stat().st_size)
-            if isinstance(result, UserError):
-                problem = UserError(result.what, fix=result.fix).message  # without the file's path on the server
-        listing.append(Document(str(file.relative_to(folder)), passage_counts[file.name], problem))
+        if loaded.error:
+            problem = UserError(loaded.error.what, fix=loaded.error.fix).message  # without the path on the server
+        listing.append(Document(str(file.relative_to(folder)), len(loaded.passages), problem, tuple(loaded.notices)))
     return listing
+
+
+def index_in_background(project: Path) -> None:
+    """Index a project's documents in a thread, so that the first question need not wait for all of it."""
+
+    def build_index() -> None:
+        retriever = open_project_retriever(project)
+        with suppress(UserError):  # the first question reports it
+            if retriever:
+                retriever.build_index()
+
+    threading.Thread(target=build_index, name="document-index", daemon=True).start()
 
 
 def save_document(project: Path, name: str, content: IO[bytes], instead: str = "") -> None:
@@ -133,7 +143,7 @@ def save_document(project: Path, name: str, content: IO[bytes], instead: str = "
         raise UserError("this file has no name", fix="Give it one, and upload it again.")
     folder = get_documents_folder(project)
     folder.mkdir(parents=True, exist_ok=True)
-    new = folder / f".{secrets.token_hex(8)}"  # renamed atomically, so that readers never see a partial file
+    new = folder / f".{secrets.token_hex(8)}{ending[:20]}"  # renamed atomically: readers never see a partial file
     try:
         with new.open("wb") as file:
             shutil.copyfileobj(content, file)
@@ -147,6 +157,8 @@ def save_document(project: Path, name: str, content: IO[bytes], instead: str = "
         if name == FALLBACK_REPLY_FILE:
             set_fallback_reply(project, read_text(new))
         else:
+            evict_document(folder / name)
+            load_documents([new])  # fills the cache, so that no other request waits for the parser
             new.replace(folder / name)
     finally:
         new.unlink(missing_ok=True)
@@ -159,6 +171,7 @@ def delete_document(project: Path, name: str) -> None:
     folder = get_documents_folder(project)
     for file in list_document_files(folder):
         if str(file.relative_to(folder)) == name:
+            evict_document(file)
             file.unlink(missing_ok=True)
 
 

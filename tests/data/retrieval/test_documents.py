@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import datetime
+import zipfile
 from pathlib import Path
 
 import openpyxl
 import pytest
 
-from preftune.data.retrieval.documents import MAX_PASSAGE_WORDS, Passage, read_passages
+from preftune.data.retrieval.chunking import MAX_PASSAGE_TOKENS, Passage, estimate_tokens
+from preftune.data.retrieval.documents import read_passages
 from preftune.errors import UserError
-from preftune.text import count_words
 
 SAMPLES = Path(__file__).resolve().parents[3] / "src" / "preftune" / "data" / "sample"
 
@@ -18,7 +19,7 @@ SAMPLES = Path(__file__).resolve().parents[3] / "src" / "preftune" / "data" / "s
 @pytest.mark.parametrize(
     ("file", "passage"),
     [
-        ("coffee/prices.xlsx", "Coffee:\nCoffee: Juniper; Taste: berries; 250 g: $12.00; 1 kg: $41.00"),
+        ("coffee/prices.xlsx", "Coffee: Juniper; Taste: berries; 250 g: $12.00; 1 kg: $41.00"),
         (
             "coffee/machines.pdf",
             "Lights of the Pico:\nLight: Red, steady; What it means: The water tank is empty; What to do: Fill the tank",
@@ -57,13 +58,44 @@ PAGE = """<html><head><title>Shop</title><style>p {color: red}</style></head><bo
 @pytest.mark.parametrize(
     ("name", "text", "found"),
     [
-        ("a.html", PAGE, [("Prices", "Product: Milk_jug | large; Price: 19 €\nAll prices with tax.\n* cash\n* card")]),
+        ("a.html", PAGE, [("Prices", "Product: Milk_jug | large; Price: 19 €\nAll prices with tax.\n- cash\n- card")]),
         (
             "a.md",
             "Hello\nthere.\n\n# Rules #\n- one\n- two\n\n| a | b |\n|---|---|\n| 1 | 2 |\n",
             [("", "Hello there."), ("Rules", "- one\n- two\na: 1; b: 2")],
         ),
-        ("a.md", "| bag | 3 |\n| jug | |\n", [("", "bag: 3\njug")]),
+        ("a.md", "Size | Price\n--- | ---\nS; short | $3\n", [("", "Size: S, short; Price: $3")]),
+        (
+            "a.md",
+            "# A\n## B\none\n## Open on Sundays\n# C\ntwo",
+            [("A > B", "one"), ("A", "Open on Sundays"), ("C", "two")],
+        ),
+        ("a.txt", "Write to <ann@example.org> about 2*3*4", [("", "Write to ann@example.org about 2*3*4")]),
+        ("a.html", "<p>£7<sup>2</sup> <del>£9</del><span hidden>£1</span></p>", [("", "£7²")]),
+        ("a.html", "<style>.was {text-decoration: line-through}</style><p><b class=was>£9</b> £7", [("", "£7")]),
+        ("a.html", "<dl><dt>No.<dd><span>71</span><span>2.50</span></dl>", [("", "No.\n71 2.50")]),
+        ("a.html", "<p><input type=checkbox checked>Wifi <input type=checkbox>Pool", [("", "☑ Wifi ☐ Pool")]),
+        (
+            "a.html",
+            "<table><tr><th rowspan=2>Room<th colspan=2>Summer<tr><th>1 night<th>7 nights"
+            "<tr><td rowspan=2>Loft<td>80<td>500<tr><td colspan=2>ask us</table>",
+            [
+                (
+                    "",
+                    "Room: Loft; Summer / 1 night: 80; Summer / 7 nights: 500\nRoom: Loft; Summer / 1 night: ask us; Summer / 7 nights: ask us",
+                )
+            ],
+        ),
+        (
+            "a.html",
+            "<table><tr><th>Plant<th>Price<tr><td colspan=2>Roses<tr><td>Iceberg<td>12</table>",
+            [("Roses", "Plant: Iceberg; Price: 12")],
+        ),
+        (
+            "a.csv",
+            "fee,2030,2031\nentry,5,6\nlocker,1\n",
+            [("a", "fee: entry; 2030: 5; 2031: 6\nfee: locker; 2030: 1")],
+        ),
         ("a.md", "**Pets**\n\nDogs are **welcome**.\n", [("Pets", "Dogs are welcome.")]),
         (
             "a.html",
@@ -80,12 +112,61 @@ def test_text_files(name: str, text: str, found: list[tuple[str, str]], tmp_path
     assert read_passages(tmp_path / name) == [Passage(name, *one) for one in found]
 
 
-def test_long_texts_are_cut_after_sentences_and_nothing_is_lost(tmp_path: Path) -> None:
-    text = "One two three four five six seven. " * 60
+@pytest.mark.parametrize(
+    ("text", "end"), [("One two three four five. " * 90, "."), ("word " * 400, "word"), ("字" * 900, "字")]
+)
+def test_long_texts_are_cut_after_sentences_and_nothing_is_lost(text: str, end: str, tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_text(text)
     found = read_passages(tmp_path / "a.txt")
-    assert max(count_words(one.text) for one in found) <= MAX_PASSAGE_WORDS
-    assert " ".join(one.text for one in found).split() == text.split()
+    assert all(estimate_tokens(one.text) <= MAX_PASSAGE_TOKENS and one.text.endswith(end) for one in found)
+    assert "".join("".join(one.text for one in found).split()) == "".join(text.split())
+
+
+def test_each_part_of_a_wide_row_keeps_its_row_header(tmp_path: Path) -> None:
+    days = range(100, 200)
+    (tmp_path / "a.csv").write_text(
+        f"Room,{','.join(f'day {day}' for day in days)}\nLoft,{','.join(f'${day}' for day in days)}\n"
+    )
+    texts = [passage.text for passage in read_passages(tmp_path / "a.csv")]
+    assert len(texts) > 2 and all(text.startswith("Room: Loft; ") for text in texts)
+    assert [cell for text in texts for cell in text.split("; ")[1:]] == [f"day {day}: ${day}" for day in days]
+
+
+def test_a_page_is_decoded_as_it_declares(tmp_path: Path) -> None:
+    (tmp_path / "a.html").write_bytes("<meta charset=iso-8859-7><p>Τιμή 5".encode("iso-8859-7"))
+    assert read_passages(tmp_path / "a.html")[0].text == "Τιμή 5"
+
+
+def test_unclosed_tags_lose_no_text(tmp_path: Path) -> None:
+    (tmp_path / "a.html").write_text("".join(f"<font>Line {number}.<br>" for number in range(700)))
+    assert read_passages(tmp_path / "a.html")[-1].text.endswith("Line 699.")
+
+
+def test_superscripts_hidden_text_and_footers_in_word(tmp_path: Path) -> None:
+    namespace = 'xmlns:w="http://schemas.openxmlformats.org/wordprocessingml/2006/main"'
+    runs = [("", "A lesson is £25"), ('<w:vertAlign w:val="superscript"/>', "3"), ("<w:vanish/>", " secret"), ("<w:dstrike/>", " £30"), ('<w:vanish w:val="0"/>', " now.")]  # fmt: skip
+    body = "".join(f'<w:r><w:rPr>{style}</w:rPr><w:t xml:space="preserve">{text}</w:t></w:r>' for style, text in runs)
+    footer = (
+        f"<w:ftr {namespace}><w:p><w:r><w:t>VAT included</w:t></w:r></w:p><w:p><w:r><w:t>2</w:t></w:r></w:p></w:ftr>"
+    )
+    with zipfile.ZipFile(tmp_path / "a.docx", "w") as archive:
+        archive.writestr(
+            "word/document.xml", f"<w:document {namespace}><w:body><w:p>{body}</w:p></w:body></w:document>"
+        )
+        archive.writestr("word/footer1.xml", footer)
+        archive.writestr("word/footer2.xml", footer)
+    assert [one.text for one in read_passages(tmp_path / "a.docx")] == ["VAT included\nA lesson is £25³ now."]
+
+
+def test_hidden_rows_and_sheets_are_not_read(tmp_path: Path) -> None:
+    book = openpyxl.Workbook()
+    for row in (("Item", "Price"), ("Hat", 4), ("Cost price", 1)):
+        book.active.append(row)
+    book.active.row_dimensions[3].hidden = True
+    book.create_sheet("Margins").append(("Hat", 3))
+    book["Margins"].sheet_state = "hidden"
+    book.save(tmp_path / "a.xlsx")
+    assert list(map(str, read_passages(tmp_path / "a.xlsx"))) == ["a:\nItem: Hat; Price: 4"]
 
 
 TITLES = (("Flower shop", None, None), ("Valid from 1 March", None, None))
@@ -104,7 +185,7 @@ TITLES = (("Flower shop", None, None), ("Valid from 1 March", None, None))
         ),
         (
             (("Cut", "Short", "Long"), ("With colour", None, None), ("Dry", 70, 99)),
-            ", With colour:\nCut: Dry; Short: 70; Long: 99",
+            "Cut: With colour\nCut: Dry; Short: 70; Long: 99",
         ),
         (
             (
@@ -142,7 +223,9 @@ def test_each_cell_of_a_sheet_stays_with_its_column(
         (-0.125, "0.0%", "-12.5%"),
         (3.0, "0.##", "3"),
         (90, '0 "min"', "90 min"),
-        (0.5, "# ?/?", "0.5"),
+        (0.5, "# ?/?", "1/2"),
+        (0.625, "0.00", "0.63"),
+        (1067, "00000", "01067"),
         (7, "General", "7"),
         (datetime.time(18, 30), "hh:mm", "18:30"),
         (datetime.date(2026, 3, 4), "d mmm yyyy", "2026-03-04"),
@@ -213,6 +296,35 @@ def test_words_that_stand_close_in_a_pdf_stay_words(tmp_path: Path) -> None:
     assert [one.text for one in read_passages(tmp_path / "a.pdf")] == ["Two words are enough."]
 
 
+def test_a_raised_digit_in_a_pdf_does_not_join_the_price(tmp_path: Path) -> None:
+    pdf(tmp_path / "a.pdf", [(50, 700, 10, "Sauna $8"), (93, 704, 6, "2"), (50, 600, 10, "Massage $82")])
+    assert [one.text for one in read_passages(tmp_path / "a.pdf")] == ["Sauna $8²\nMassage $82"]
+
+
+def test_a_table_keeps_its_header_on_the_next_page(tmp_path: Path) -> None:
+    def place(*rows: tuple[str, ...]) -> list[tuple[float, int, int, str]]:
+        return [(50 + 150 * x, 700 - 16 * y, 10, text) for y, row in enumerate(rows) for x, text in enumerate(row)]
+
+    first = place(("Boat", "Hour", "Day"), ("Canoe", "$9", "$40"), ("Kayak", "$8", "$35"))
+    pdf(tmp_path / "a.pdf", first, place(("Dinghy", "$15", "$70"), ("Raft", "$20", "$95"), ("Punt", "$7", "$30")))
+    assert "Boat: Dinghy; Hour: $15; Day: $70" in "\n".join(one.text for one in read_passages(tmp_path / "a.pdf"))
+
+
+@pytest.mark.parametrize(
+    ("limit", "file", "says"),
+    [
+        ("pdf.MAX_PAGES", "machines.pdf", "more than 0 pages"),
+        ("blocks.MAX_CELLS", "prices.xlsx", "more than 0 cells"),
+        ("documents.MAX_FILE_BYTES", "orders.docx", "larger than 0 MB"),
+        ("documents.MAX_CHARACTERS", "orders.docx", "more than 0 characters"),
+    ],
+)
+def test_limits_are_named(limit: str, file: str, says: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(f"preftune.data.retrieval.{limit}", 0)
+    with pytest.raises(UserError, match=says):
+        read_passages(SAMPLES / "coffee" / file)
+
+
 def scanned(path: Path) -> None:
     """A PDF of one picture, without text."""
     from PIL import Image
@@ -224,8 +336,8 @@ def scanned(path: Path) -> None:
     ("name", "write", "says"),
     [
         ("scan.pdf", scanned, "has no text. If it is scanned"),
-        ("broken.pdf", lambda path: path.write_bytes(b"%PDF-1.7 oh"), "not a readable PDF"),
-        ("broken.docx", lambda path: path.write_bytes(b"PK oh"), "not a readable Word file"),
+        ("broken.pdf", lambda path: path.write_bytes(b"%PDF-1.7 oh"), "not a readable document"),
+        ("broken.docx", lambda path: path.write_bytes(b"PK oh"), "not a readable document"),
         ("logo.png", lambda path: path.write_bytes(b"x"), "unknown kind of document"),
         ("empty.md", lambda path: path.write_text("\n"), "has no text"),
     ],

@@ -68,7 +68,7 @@ def test_served_answers_are_checked_against_the_data_which_the_model_never_sees(
     turns, _ = retriever.add_context_to_json([{"role": "user", "content": QUESTION}])
     assert json.loads(json.dumps(turns))[0].keys() == {"role", "content"}
     assert grounded_answer(retriever, turns, "They cost 4 euros.") == "They cost 4 euros."
-    assert grounded_answer(retriever, turns, "They cost 9 euros.") == ANSWER
+    assert grounded_answer(retriever, turns, "They cost 9 euros.") == retriever.not_known()
 
 
 @pytest.mark.parametrize("question", [QUESTION, "寄到岛上多少钱？"])

@@ -182,6 +182,7 @@ def read(
     read_as: Mapping[str, ReadAs] | None = None,
     facts: str | Path | None = None,
     revision: int = REVISION,
+    recorded_hashes: Mapping[str, str] | None = None,
 ) -> Dataset:
     """Read preference data, demonstrations or scored responses; or with `prompts` only the unique prompts.
 
@@ -195,6 +196,7 @@ def read(
     `read_as` (`Dataset.read_as`) makes files be read the same way as before.
     `revision` is that of the readers, for runs that were started before `read_as` was stored.
     `facts` are documents for retrieval (RAG): the passages for each question are added to its system turn.
+    `recorded_hashes` are those of a resumed run's inputs, which select the retrieval method that it began with.
     Raises UserError if a source cannot be read, if more rows are unusable than `on_error` allows, or if none is usable.
     """
     if on_error not in get_args(OnError):
@@ -233,7 +235,7 @@ def read(
     else:
         dataset = _relate_records(dataset, parts, is_legacy)
     if facts:
-        dataset = add_retrieved_context(dataset, facts)
+        dataset = add_retrieved_context(dataset, facts, recorded_hashes)
     return dataset
 
 
@@ -436,14 +438,16 @@ def _relate_records(dataset: Dataset, files: Sequence[tuple[str, Dataset]], is_l
     return replace(dataset, examples=tuple(examples), account=dataset.account + ColumnUsage(questions=tuple(notices)))
 
 
-def add_retrieved_context(dataset: Dataset, facts: str | Path) -> Dataset:
+def add_retrieved_context(
+    dataset: Dataset, facts: str | Path, recorded_hashes: Mapping[str, str] | None = None
+) -> Dataset:
     """Add the passages retrieved from the documents `facts` to each record's prompt (RAG)."""
-    from preftune.data.retrieval import open_retriever
+    from preftune.data.retrieval.resuming import open_run_retriever
 
-    documents = open_retriever(facts)
-    examples = tuple(map(documents.add_context_to_record, dataset.examples))
+    documents = open_run_retriever(facts, recorded_hashes or {})
+    examples = documents.add_context_to_records(dataset.examples)
     account = dataset.account + ColumnUsage(questions=tuple(documents.notices))
-    hashes = {**dataset.hashes, str(facts): documents.sha256}
+    hashes = {**dataset.hashes, **documents.fingerprint(str(facts))}
     return replace(dataset, examples=examples, hashes=hashes, account=account)
 
 

@@ -1,109 +1,143 @@
-"""PDF to Markdown conversion. Headings are detected by font size, and text columns are kept apart."""
+"""PDF files, parsed with LiteParse (PDFium and layout analysis, without a model and without OCR)."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
-from statistics import median
-from typing import Any, NamedTuple
+from typing import Any
 
+from preftune.data.retrieval.blocks import MAX_PAGES, Block, Cell, Heading, Paragraph, ParsedDocument, Table
+from preftune.data.retrieval.pdf_superscripts import SuperscriptRestorer
 from preftune.errors import UserError
-from preftune.language import t
+from preftune.language import plural, t
 from preftune.utils.packages import import_package
 
-_HEADING_SIZE_RATIO = 1.1
-"""A line is a heading if its font size exceeds the median by this factor."""
-_WORD_OPTIONS = {"x_tolerance_ratio": 0.15}
-"""A gap of this share of the font size separates words; TeX sets them closer than office programs do."""
-_HEADER_FOOTER_LINES = 2
-"""Number of lines at the top and bottom of a page that may be a running header or footer."""
-_SENTENCE_END = re.compile(r"[.!?:。！？]$")
+_PAGES_PER_BATCH = 50
+_MARGIN = 0.08
+"""The share of a page's height, at its top and bottom, that holds running headers and footers."""
+_MAX_LISTED_PAGES = 10
+_MARKUP = re.compile(r"\\([\\*_])|~~[^~]+~~|\*+")
 
 
-class _Line(NamedTuple):
-    text: str
-    size: float = 0.0
-    """0 for a table."""
-    goes_on: bool = False
-    """Whether the line wraps: the first word of the next line would not have fitted on it."""
+def parse_pdf(path: Path) -> ParsedDocument:
+    """Parse a PDF in batches of pages, which bounds memory. Pages without text are named in a notice."""
+    blocks: list[Block] = []
+    seen_in_margins: set[str] = set()
+    empty_pages = []
+    for page, superscripts in _iter_pages(path):
+        if not page.text.strip():
+            empty_pages.append(page.page_num)
+        body = [block for block in page.blocks or () if not _is_repeated_margin(block, page, seen_in_margins)]
+        converted = [block for source in body for block in _convert_block(source, superscripts)]
+        if blocks and converted and _join_across_pages(blocks[-1], converted[0]):
+            del converted[0]
+        blocks += converted
+    for block in blocks:
+        if isinstance(block, Table):
+            _fill_row_headers(block)
+    return ParsedDocument(blocks, _describe_empty_pages(empty_pages))
 
 
-def pdf_to_markdown(path: Path) -> str:
-    """Convert a PDF to Markdown. Raises `UserError` if the file is broken."""
-    pdfplumber = import_package("pdfplumber", str(path), "documents")
+def _iter_pages(path: Path) -> Iterator[tuple[Any, SuperscriptRestorer]]:
+    pdfium = import_package("pypdfium2", extra="documents")
+    liteparse = import_package("liteparse", extra="documents")
+    parser = liteparse.LiteParse(
+        ocr_enabled=False,
+        quiet=True,
+        max_pages=MAX_PAGES,
+        extract_blocks=True,
+        extract_links=False,
+        keep_headers_footers=True,  # it would drop them all, with the telephone number or "prices without tax"
+    )
     try:
-        with pdfplumber.open(path) as document:
-            lines = _concatenate_pages([list(_extract_lines(page)) for page in document.pages])
-    except Exception as error:  # a broken file gives errors of many kinds
-        raise UserError(t("not a readable PDF: {error}", error), where=str(path), fix="Save it again.") from error
-    text_lines = [line for line in lines if line.size]
-    character_sizes = [line.size for line in text_lines for _ in line.text]
-    body_size = median(character_sizes or [0.0])
-    markdown: list[str] = []
-    in_paragraph = False
-    for line in lines:
-        is_heading = line.size > _HEADING_SIZE_RATIO * body_size
-        if is_heading:
-            markdown.append(f"\n# {line.text}\n")
-        elif in_paragraph and line.size:
-            markdown.append(line.text)
-        else:
-            markdown += ["", line.text]
-        in_paragraph = line.goes_on and not is_heading
-    return "\n".join(markdown)
+        for batch in parser.parse_batches(path, _PAGES_PER_BATCH):
+            if batch.total_pages > MAX_PAGES:
+                raise UserError(t("this PDF has more than {n:,} pages", MAX_PAGES), fix="Split it into smaller files.")
+            with closing(pdfium.PdfDocument(path)) as document:
+                restorers = [_read_superscripts(document, page.page_num) for page in batch.result.pages]
+            yield from zip(batch.result.pages, restorers, strict=True)
+    except liteparse.ParseError as error:
+        if "password" in str(error).lower():
+            raise UserError("this document has a password", fix="Save a copy without one.") from None
+        raise
 
 
-def _concatenate_pages(pages: Sequence[list[_Line]]) -> list[_Line]:
-    """Concatenate the pages without page numbers, keeping running headers and footers only once."""
-    lines = []
-    previous_edge: set[str] = set()
-    for page in pages:
-        edge = {line.text for line in [*page[:_HEADER_FOOTER_LINES], *page[-_HEADER_FOOTER_LINES:]]}
-        skipped = {text for text in edge if text in previous_edge or text.strip("- ").isdigit()}
-        lines += [line for line in page if line.text not in skipped]
-        previous_edge = edge
-    return lines
+def _read_superscripts(document: Any, number: int) -> SuperscriptRestorer:
+    with closing(document[number - 1]) as page:
+        return SuperscriptRestorer(page)
 
 
-def _extract_lines(page: Any) -> Iterator[_Line]:
-    """Yield a page's lines in content-stream order, with each table in place of its first line."""
-    tables = {table.bbox: table_to_markdown(table.extract(**_WORD_OPTIONS)) for table in page.find_tables()}
-    lines = page.extract_text_lines(use_text_flow=True, **_WORD_OPTIONS)
-    sizes = [median(char["size"] for char in line["chars"]) for line in lines]
-    for line, size, below in zip(lines, sizes, [*lines[1:], {"text": ""}], strict=False):
-        box = next((box for box in tables if _is_within(line, box)), None)
-        if box:
-            if tables[box]:
-                yield _Line(tables[box])
-            tables[box] = ""
-            continue
-        right_edges = [
-            other["x1"]
-            for other, other_size in zip(lines, sizes, strict=True)
-            if other_size <= _HEADING_SIZE_RATIO * size and _overlap_horizontally(other, line)
-        ]
-        next_word = len(below["text"].partition(" ")[0]) + 1
-        would_end = line["x1"] + next_word * (line["x1"] - line["x0"]) / len(line["text"])
-        yield _Line(line["text"], size, would_end > max(right_edges) and not _SENTENCE_END.search(line["text"]))
+def _is_repeated_margin(block: Any, page: Any, seen: set[str]) -> bool:
+    """Return whether a block is a page number, or a header or footer that is in `seen`. Otherwise add it there."""
+    if not block.text or block.bbox is None:
+        return False
+    middle = (block.bbox.y + block.bbox.height / 2) / page.height
+    if _MARGIN < middle < 1 - _MARGIN:
+        return False
+    label = re.escape(page.page_label or str(page.page_num))
+    text = re.sub(rf"(?<![\w$€£¥.,])(?:{page.page_num}|{label})\b", "", _strip_markup(block.text))
+    is_repeated = text in seen or not text.strip("-– ")
+    seen.add(text)
+    return is_repeated
 
 
-def _is_within(line: Mapping[str, Any], box: Sequence[float]) -> bool:
-    left, top, right, bottom = box
-    x = (line["x0"] + line["x1"]) / 2
-    y = (line["top"] + line["bottom"]) / 2
-    return bool(left <= x <= right and top <= y <= bottom)
+def _convert_block(block: Any, superscripts: SuperscriptRestorer) -> Iterator[Block]:
+    if block.kind == "table":
+        header = [block.header] if block.header else []
+        rows = [[Cell(superscripts.restore(cell.text)) for cell in row] for row in [*header, *block.rows]]
+        if rows:
+            yield Table(rows, len(header))
+        return
+    text = superscripts.restore(block.text or "\n".join(block.lines or ()))
+    if block.kind == "heading":
+        yield Heading(text, block.level)
+    elif block.kind == "list_item":
+        yield Paragraph(f"{block.marker if block.ordered else '-'} {_strip_markup(text)}")
+    elif block.kind == "paragraph":
+        yield Paragraph(_strip_markup(text))
+    elif text:
+        yield Paragraph(text)
 
 
-def _overlap_horizontally(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
-    return bool(first["x0"] < second["x1"] and second["x0"] < first["x1"])
+def _strip_markup(text: str) -> str:
+    """Remove the Markdown emphasis and escapes of LiteParse's paragraphs, and struck-out text."""
+    return _MARKUP.sub(lambda match: match[1] or "", text)
 
 
-def table_to_markdown(table: Sequence[Sequence[str | None]]) -> str:
-    """Format a table as Markdown with an empty header. The header row is inferred later."""
-    width = len(table[0])
-    lines = ["|  " * width + "|", "| --- " * width + "|"]
-    for row in table:
-        cells = [" ".join((cell or "").split()).replace("|", "\\|") for cell in row]
-        lines.append("| " + " | ".join(cells) + " |")
-    return "\n".join(lines)
+def _fill_row_headers(table: Table) -> None:
+    """Repeat the first cell in the rows below that have none. A PDF does not record which cells are merged."""
+    for above, row in pairwise(table.rows[1:]):
+        if not row[0].text and sum(bool(cell.text) for cell in row) > 1:
+            row[0] = above[0]
+
+
+def _join_across_pages(last: Block, first: Block) -> bool:
+    """Append a page's first block to the last one of the page before, if it continues it. Return whether it does."""
+    if isinstance(last, Paragraph) and isinstance(first, Paragraph) and first.text[:1].islower():
+        last.text += f" {first.text}"
+        return True
+    if not isinstance(last, Table) or not isinstance(first, Table) or len(last.rows[0]) != len(first.rows[0]):
+        return False
+    repeats_header = [cell.text for cell in first.rows[0]] == [cell.text for cell in last.rows[0]]
+    if first.header_rows and not repeats_header:
+        return False
+    last.rows += first.rows[1:] if repeats_header else first.rows
+    return True
+
+
+def _describe_empty_pages(numbers: list[int]) -> list[str]:
+    if not numbers:
+        return []
+    pages = ", ".join(map(str, numbers[:_MAX_LISTED_PAGES]))
+    if len(numbers) > _MAX_LISTED_PAGES:
+        pages += ", …"
+    notice = plural(
+        "{n} page has no text ({pages}). If it is scanned, save the file with text recognition (OCR).",
+        "{n} pages have no text ({pages}). If they are scanned, save the file with text recognition (OCR).",
+        len(numbers),
+        pages,
+    )
+    return [notice]

@@ -1,100 +1,152 @@
-"""Table linearisation for retrieval: each cell gets its column name, so that a price stays with its product."""
+"""Table linearization: each row becomes one line, in which every cell follows its column headers."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import groupby, takewhile
+from collections.abc import Iterator, Sequence
+from itertools import groupby, pairwise, zip_longest
+from typing import NamedTuple
 
-Row = Sequence[str]
-_NUMBER_OR_SYMBOL = re.compile(r"\d[\d.,:]*(?:\s?([^\W\d_]{1,2})\b)?|[@%€$£¥]")
+from preftune.data.retrieval.blocks import Cell, Table
+
+Row = Sequence[Cell]
+_MAX_HEADER_ROWS = 4
+_QUANTITY = re.compile(r"(?<![A-Za-z\d])(?<![A-Za-z]-)\d[\d.,:]*(?:\s?([^\W\d_]{1,2})\b)?|([@%€$£¥])")
 """A number with a short unit such as `kg`, or a symbol that words do not contain."""
+_YEAR = re.compile(r"(?:19|20)\d\d")
 
 
-def linearize_table(rows: Iterable[Row], *, named: bool = False) -> Iterator[tuple[str, str]]:
-    """Yield (group, line) for each row. The group is the last single-cell row above, such as `Roses` in a price list.
+class LinearRow(NamedTuple):
+    """A table row as `column: value` texts, with the title of its group of rows, such as `Roses` in a price list."""
 
-    After an empty row the columns may change. With `named` the first row is the header; otherwise that is inferred.
-    """
-    names: Row = ()
-    last: Row = ()
-    for is_filled, block in groupby(([cell.strip() for cell in row] for row in rows), any):
+    group: str
+    cells: list[str]
+
+
+def linearize_rows(table: Table) -> Iterator[LinearRow]:
+    """Yield the rows of a table. After an empty row another table may begin, as is common in spreadsheets."""
+    names: list[str] = []
+    previous: Row = ()
+    for is_filled, part in groupby(table.rows, lambda row: bool(_get_filled(row))):
         if not is_filled:
             continue
-        above, table = _split_off_titles(list(block))
-        if table and (named or not _continues_table(table[0], last)):
-            names = ()
-            if named or _is_header_row(*_drop_empty_columns(table)):
-                names = table[0]
-                table = table[1:]
-            named = False
-        if table:
-            last = table[-1]
-        yield from _linearize_rows([*above, *table], names)
+        rows = list(part)
+        marked = table.header_rows if rows[0] is table.rows[0] else 0
+        start = _count_titles(rows)
+        body = rows[start:]
+        if body and not _continues_table(body[0], previous):
+            count = _count_header_rows(body, max(0, marked - start))
+            names = _name_columns(body[:count])
+            body = body[count:]
+        if body:
+            previous = body[-1]
+        for title in rows[:start]:
+            if not body or not _is_group_title(title):
+                yield LinearRow("", [_get_filled(title)[0].text])
+        titles = [_get_filled(title)[0].text for title in rows[:start] if _is_group_title(title)]
+        yield from _linearize_body(body, names, titles)
 
 
-def format_row(cells: Iterable[tuple[str, object]]) -> str:
-    """Format a row as `column: cell; column: cell`, skipping empty cells."""
-    filled = [(name, str(cell).strip()) for name, cell in cells if cell is not None and str(cell).strip()]
-    return "; ".join(f"{name}: {cell}" if name else cell for name, cell in filled)
-
-
-def _linearize_rows(rows: Sequence[Row], names: Row) -> Iterator[tuple[str, str]]:
-    group = ""
-    for row, below in zip(rows, [*rows[1:], ()], strict=True):
-        if _has_single_cell(row) and below and not _has_single_cell(below):
-            group = next(filter(None, row))
-        elif names and not _has_single_cell(row):
-            yield group, format_row(zip(names, row, strict=False))
+def _linearize_body(rows: Sequence[Row], names: Sequence[str], titles: Sequence[str]) -> Iterator[LinearRow]:
+    group = " > ".join(titles)
+    for row, below in zip_longest(rows, rows[1:], fillvalue=()):
+        filled = _get_filled(row)
+        if _is_group_title(row) and len(_get_filled(below)) > 1:
+            group = " > ".join([*titles, filled[0].text])
+        elif names and not _is_group_title(row):
+            # A cell that is merged across columns is the value of each, unless they have the same name.
+            pairs = dict.fromkeys(zip([*names, *[""] * len(row)], row, strict=False))
+            yield LinearRow(group, [format_cell(name, cell.text) for name, cell in pairs if cell.text])
+        elif len(filled) == 2:
+            yield LinearRow(group, [format_cell(filled[0].text, filled[1].text)])
         else:
-            filled = list(filter(None, row))
-            separator = ": " if len(filled) == 2 else ", "
-            yield group, separator.join(filled)
+            yield LinearRow(group, [format_cell("", cell.text) for cell in filled])
 
 
-def _split_off_titles(rows: list[Row]) -> tuple[list[Row], list[Row]]:
-    titles = list(takewhile(_has_single_cell, rows))
-    return titles, rows[len(titles) :]
+def format_cell(name: str, value: str) -> str:
+    """Format a cell as `name: value`. Semicolons become commas, because they separate the cells of a row."""
+    text = f"{name.rstrip(':： ')}: {value}" if name else value
+    return " ".join(text.split()).replace("; ", ", ")
 
 
-def _has_single_cell(row: Row) -> bool:
-    return len(row) > 1 and sum(map(bool, row)) == 1
+def _get_filled(row: Row) -> list[Cell]:
+    """Return the cells with text, merged ones once."""
+    return [cell for cell in dict.fromkeys(row) if cell.text.strip()]
 
 
-def _drop_empty_columns(rows: Sequence[Row]) -> list[Row]:
-    """Remove empty columns."""
-    columns = [column for column in zip(*rows, strict=True) if any(column)]
-    return list(zip(*columns, strict=True))
+def _count_titles(rows: Sequence[Row]) -> int:
+    """Count the leading rows with a single cell. A cell merged over some columns but not the first is a header."""
+    for count, row in enumerate(rows):
+        filled = _get_filled(row)
+        if len(filled) > 1 or (row.count(filled[0]) > 1 and any(_starts_before(other, row) for other in rows[:4])):
+            return count
+    return len(rows)
 
 
-def _is_header_row(first: Row, *below: Row) -> bool:
-    """Return whether the first row is a header. Two columns without numbers have none: each row is self-contained."""
+def _starts_before(row: Row, other: Row) -> bool:
+    def find_start(cells: Row) -> int:
+        return cells.index(_get_filled(cells)[0])
+
+    return find_start(row) < find_start(other)
+
+
+def _is_group_title(row: Row) -> bool:
+    """Return whether a row is one merged or bold cell. A plain one may be a record with empty values."""
+    filled = _get_filled(row)
+    return len(row) > 1 and len(filled) == 1 and (filled[0].is_bold or row.count(filled[0]) > 1)
+
+
+def _count_header_rows(rows: Sequence[Row], marked: int) -> int:
+    """Count the header rows. A header continues while the next row subdivides one of its merged cells."""
+    most = min(_MAX_HEADER_ROWS, len(rows) - 1)
+    count = 1
+    while count < most and _subdivides(rows[count - 1], rows[count], is_top=count == 1):
+        count += 1
+    is_bold = all(cell.is_bold for cell in _get_filled(rows[0]))
+    if marked or is_bold or count > 1 or _looks_like_header(rows[0], rows[1:]):
+        return min(most, max(count, marked))
+    return 0
+
+
+def _subdivides(upper: Row, lower: Row, *, is_top: bool) -> bool:
+    """Return whether `lower` names the columns under a merged cell, beside a corner that is merged or empty."""
+    has_corner = lower[0] is upper[0] or not lower[0].text or (is_top and not upper[0].text)
+    if not has_corner and not all(cell.is_bold for cell in _get_filled(lower)):
+        return False
+    columns = pairwise(zip(upper, lower, strict=False))
+    return any(left is right and left.text and first is not second for (left, first), (right, second) in columns)
+
+
+def _looks_like_header(first: Row, below: Sequence[Row]) -> bool:
+    """Guess whether an unmarked first row is a header. Two columns without numbers are keys and values."""
+    values = [cell.text for cell in _get_filled(first)[1:]]
+    if len(set(values)) > 1 and all(map(_YEAR.fullmatch, values)):
+        return True
     resembles_body = False
-    for column, name in enumerate(first):
-        header_marks = _find_numbers_and_symbols(name)
-        body_marks = [_find_numbers_and_symbols(row[column]) for row in below if row[column]]
-        if body_marks and all(body_marks) and not header_marks:
+    for column, cell in enumerate(first):
+        shape = _get_shape(cell)
+        shapes = [_get_shape(row[column]) for row in below if column < len(row) and row[column].text]
+        if cell.text and not shape and shapes and all(shapes):
             return True
-        if header_marks and 2 * body_marks.count(header_marks) > len(body_marks):
+        if shape and 2 * shapes.count(shape) > len(shapes):
             resembles_body = True
-    return len(first) > 2 and bool(below) and not resembles_body
+    return len(values) > 1 and not resembles_body
 
 
-def _continues_table(row: Row, last: Row) -> bool:
-    """Return whether a row has numbers in the same columns as `last`, the row above the preceding empty row."""
-    return bool(last) and all(
-        _find_numbers_and_symbols(cell) == _find_numbers_and_symbols(other)
-        for cell, other in zip(row, last, strict=False)
-        if cell and other
-    )
+def _continues_table(row: Row, previous: Row) -> bool:
+    """Return whether a row has the same kinds of values as the last row before the preceding empty one."""
+    if not previous or all(cell.is_bold for cell in _get_filled(row)):
+        return False
+    pairs = [(cell, other) for cell, other in zip(row, previous, strict=False) if cell.text and other.text]
+    return bool(pairs) and all(_get_shape(cell) == _get_shape(other) for cell, other in pairs)
 
 
-def _find_numbers_and_symbols(cell: str) -> list[str]:
-    """Return the cell's symbols and units, with each number replaced by 0."""
-    marks = []
-    for match in _NUMBER_OR_SYMBOL.finditer(cell):
-        if match[0][0].isdigit():
-            marks.append(f"0{match[1] or ''}")
-        else:
-            marks.append(match[0])
-    return marks
+def _get_shape(cell: Cell) -> list[tuple[str, str]]:
+    """Return the unit or symbol of each quantity in a cell, which is equal for `$4.50` and `$12`."""
+    return _QUANTITY.findall(cell.text)
+
+
+def _name_columns(header: Sequence[Row]) -> list[str]:
+    """Join the header cells above each column, as in `Weekend / Child`."""
+    columns = zip_longest(*header, fillvalue=Cell(""))
+    return [" / ".join(cell.text for cell in _get_filled(column)) for column in columns]
