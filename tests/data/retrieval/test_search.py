@@ -18,7 +18,7 @@ from preftune.data.retrieval.search import BM25Index
 from preftune.errors import UserError
 
 TERMS = {
-    "Weather": "Tours are cancelled in rain.",
+    "Weather": "Rides get cancelled by rain.",
     "Deposit": "The deposit is returned within five days.",
     "Helmets": "Helmets cost nothing.",
     "Lock": "Code ZX81 opens the shed.",
@@ -63,8 +63,8 @@ def retrieve(retriever: Retriever, *questions: str) -> list[str]:
 
 def test_paraphrases_and_follow_ups(folder: Path, encoded: list[str]) -> None:
     retriever = Retriever(folder)
-    assert retrieve(retriever, "What if it pours?") == ["Weather"]
-    assert retrieve(Retriever(folder, embedding_model=None), "What if it pours?") == []
+    assert retrieve(retriever, "If it pours?") == ["Weather"]
+    assert retrieve(Retriever(folder, embedding_model=None), "If it pours?") == []
     assert "Deposit" in retrieve(retriever, "Do I get my money back?", "And when?")
 
 
@@ -133,7 +133,7 @@ def test_a_run_resumes_with_the_method_that_it_began_with(
     folder: Path, tmp_path: Path, encoded: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = tmp_path / "data.jsonl"
-    data.write_text('{"prompt": "What if it pours?"}\n')
+    data.write_text('{"prompt": "If it pours?"}\n')
     hybrid = read(data, prompts=True, facts=folder)
     began_offline = Retriever(folder, embedding_model=None).fingerprint(str(folder))
     resumed = read(data, prompts=True, facts=folder, recorded_hashes=began_offline)

@@ -119,14 +119,17 @@ def _detect_encoding(path: Path, mtime_ns: int) -> str:
 
 def _read_whole_file(file: IO[bytes], name: str) -> bytes:
     """Read all bytes of a file. Raises UserError if they exceed the limit after decompression."""
-    content = file.read(LARGEST_WHOLE + 1)
-    if len(content) > LARGEST_WHOLE:
+    # One read of the limit's size would reserve that much memory, however small the file is.
+    content = io.BytesIO()
+    while content.tell() <= LARGEST_WHOLE and (chunk := file.read(1 << 20)):
+        content.write(chunk)
+    if content.tell() > LARGEST_WHOLE:
         raise UserError(
             t("the file is larger than {most} GB", LARGEST_WHOLE >> 30),
             where=name,
             fix="Save it as JSON lines or Parquet",
         )
-    return content
+    return content.getvalue()
 
 
 def _open_binary(path: Path) -> IO[bytes]:

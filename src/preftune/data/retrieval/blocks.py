@@ -19,7 +19,7 @@ _SUBSCRIPTS = str.maketrans("0123456789", "₀₁₂₃₄₅₆₇₈₉")
 
 @dataclass
 class Heading:
-    """A heading. Level 1 is the outermost."""
+    """A heading. A lower level is further out."""
 
     text: str
     level: int

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ from preftune.language import t
 _BOLD_HEADING_LEVEL = 10
 """Many people write headings as bold lines. These rank below all real headings."""
 _BOLD_HEADING = re.compile(r".{0,60}[^.!?。！？]")
+_ZERO_SECONDS = re.compile(r"(?<=^\d\d:\d\d):00$")
 _DEFAULT_SHEET_NAME = re.compile(r"(?:Sheet|Tabelle|Feuil|Hoja|Foglio|工作表)\s?\d*")
 
 
@@ -52,6 +54,9 @@ def parse_workbook(path: Path) -> ParsedDocument:
     for block in blocks:
         if isinstance(block, Heading) and _DEFAULT_SHEET_NAME.fullmatch(block.text):
             block.text = FILE_NAME_HEADING
+        elif isinstance(block, Table):
+            for cell in chain.from_iterable(block.rows):
+                cell.text = _ZERO_SECONDS.sub("", cell.text)
     return ParsedDocument(blocks)
 
 
@@ -121,7 +126,7 @@ class _Converter:
                     rows[-1].append(self._convert_cell(slot.cell.blocks))
                 else:
                     rows[-1].append(rows[slot.origin_row][slot.origin_col])
-        yield Table(rows, table.header_rows)
+        yield Table(rows)  # anydoc's `header_rows` is a guess, which takes the first row of a price list for a header
 
     def _convert_cell(self, blocks: Sequence[Any]) -> Cell:
         is_bold = bool(blocks) and all(block.content and _is_bold(block.content) for block in blocks)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
+from statistics import median
 from typing import Any
 
 from preftune.data.retrieval.blocks import MAX_PAGES, Block, Cell, Heading, Paragraph, ParsedDocument, Table
@@ -18,6 +19,8 @@ from preftune.utils.packages import import_package
 _PAGES_PER_BATCH = 50
 _MARGIN = 0.08
 """The share of a page's height, at its top and bottom, that holds running headers and footers."""
+_HEADING_HEIGHT_RATIO = 1.25
+_MAX_HEADING_LENGTH = 60
 _MAX_LISTED_PAGES = 10
 _MARKUP = re.compile(r"\\([\\*_])|~~[^~]+~~|\*+")
 
@@ -31,7 +34,7 @@ def parse_pdf(path: Path) -> ParsedDocument:
         if not page.text.strip():
             empty_pages.append(page.page_num)
         body = [block for block in page.blocks or () if not _is_repeated_margin(block, page, seen_in_margins)]
-        converted = [block for source in body for block in _convert_block(source, superscripts)]
+        converted = [block for source in body for block in _convert_block(source, page, superscripts)]
         if blocks and converted and _join_across_pages(blocks[-1], converted[0]):
             del converted[0]
         blocks += converted
@@ -84,7 +87,7 @@ def _is_repeated_margin(block: Any, page: Any, seen: set[str]) -> bool:
     return is_repeated
 
 
-def _convert_block(block: Any, superscripts: SuperscriptRestorer) -> Iterator[Block]:
+def _convert_block(block: Any, page: Any, superscripts: SuperscriptRestorer) -> Iterator[Block]:
     if block.kind == "table":
         header = [block.header] if block.header else []
         rows = [[Cell(superscripts.restore(cell.text)) for cell in row] for row in [*header, *block.rows]]
@@ -92,14 +95,42 @@ def _convert_block(block: Any, superscripts: SuperscriptRestorer) -> Iterator[Bl
             yield Table(rows, len(header))
         return
     text = superscripts.restore(block.text or "\n".join(block.lines or ()))
+    # LiteParse's heading levels are relative to a batch of pages, so headings are ranked by their size.
     if block.kind == "heading":
-        yield Heading(text, block.level)
+        yield Heading(text, -round(_measure_text_height(block, page)))
+    elif _is_large_line(block, page):
+        yield Heading(_strip_markup(text), -round(_measure_text_height(block, page)))
     elif block.kind == "list_item":
         yield Paragraph(f"{block.marker if block.ordered else '-'} {_strip_markup(text)}")
     elif block.kind == "paragraph":
         yield Paragraph(_strip_markup(text))
     elif text:
         yield Paragraph(text)
+
+
+def _is_large_line(block: Any, page: Any) -> bool:
+    """Return whether a short paragraph is in larger type than the page's text. LiteParse misses one-word headings."""
+    if block.kind != "paragraph" or len(block.text) > _MAX_HEADING_LENGTH or not any(map(str.isalpha, block.text)):
+        return False
+    return _measure_text_height(block, page) > _HEADING_HEIGHT_RATIO * _compute_median_height(page.text_items)
+
+
+def _measure_text_height(block: Any, page: Any) -> float:
+    box = block.bbox
+    if box is None:
+        return 0.0
+    inside = [
+        item
+        for item in page.text_items
+        if box.x <= item.x + item.width / 2 <= box.x + box.width
+        and box.y <= item.y + item.height / 2 <= box.y + box.height
+    ]
+    return _compute_median_height(inside)
+
+
+def _compute_median_height(items: Sequence[Any]) -> float:
+    """Return the median line height over the characters of text items."""
+    return float(median([item.height for item in items for _ in item.text] or [0.0]))
 
 
 def _strip_markup(text: str) -> str:

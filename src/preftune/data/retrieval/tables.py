@@ -125,10 +125,12 @@ def _looks_like_header(first: Row, below: Sequence[Row]) -> bool:
     resembles_body = False
     for column, cell in enumerate(first):
         shape = _get_shape(cell)
-        shapes = [_get_shape(row[column]) for row in below if column < len(row) and row[column].text]
+        cells = [row[column] for row in below if column < len(row) and row[column].text]
+        shapes = list(map(_get_shape, cells))
         if cell.text and not shape and shapes and all(shapes):
             return True
-        if shape and 2 * shapes.count(shape) > len(shapes):
+        is_label = cell.text[:1].isalpha() and not any(other.text[:1].isalpha() for other in cells)  # "Size 1"
+        if shape and not is_label and 2 * shapes.count(shape) > len(shapes):
             resembles_body = True
     return len(values) > 1 and not resembles_body
 

@@ -21,8 +21,12 @@ from preftune.language import t
 from preftune.text import ENCODINGS, detect_file_encoding
 
 _INVISIBLE = "//script | //nav | //noscript | //template | //svg | //iframe | //*[@hidden] | //*[@role='navigation']"
-_BLOCK_TAGS = ("dl", "dt", "dd", "summary", "details", "center", "form", "fieldset", "legend", "address", "option")
-"""Elements that browsers put on their own line, and anydoc does not."""
+_CONTAINER_TAGS = (
+    *("div", "section", "article", "main", "aside", "header", "footer", "figure", "figcaption", "address", "center"),
+    *("dl", "dt", "dd", "details", "summary", "form", "fieldset", "legend", "option"),
+)
+"""Elements that browsers put on their own line. anydoc does so only if they contain other blocks."""
+_BLOCK_TAGS = (*_CONTAINER_TAGS, "p", "table", "ul", "ol", "pre", "blockquote", "h1", "h2", "h3", "h4", "h5", "h6")
 _KEPT_ATTRIBUTES = ("class", "style", "rowspan", "colspan", "start", "type")
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _DECLARED_CHARSET = re.compile(rb"<meta[^>]+charset=[\"']?([\w-]+)", re.IGNORECASE)
@@ -95,7 +99,7 @@ def _parse_markup(markup: str) -> list[Block]:
     for element in page.xpath(_INVISIBLE):
         if element.getparent() is not None:
             element.drop_tree()
-    for element in page.iter():
+    for element in list(page.iter()):
         _normalize_element(element)
     etree.strip_tags(page, "font")  # old pages never close it, which nests it hundreds deep
     book = io.BytesIO()
@@ -108,8 +112,15 @@ def _parse_markup(markup: str) -> list[Block]:
 
 def _normalize_element(element: Any) -> None:
     """Rewrite an element as valid XHTML, with what a browser shows for it as text."""
-    if element.tag in _BLOCK_TAGS:
-        element.tag = "div"
+    if element.tag in _CONTAINER_TAGS:
+        has_blocks = next(element.iterdescendants(*_BLOCK_TAGS), None) is not None
+        element.tag = "div" if has_blocks else "p"
+    elif element.tag == "th":  # headers are recognized by their bold text
+        bold = element.makeelement("b")
+        bold.text = element.text
+        bold.extend(element)
+        element.text = None
+        element.append(bold)
     elif not element.tag.isalnum():  # such as Word's `o:p`
         element.tag = "span"
     elif element.tag in ("sup", "sub"):
