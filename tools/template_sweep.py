@@ -31,7 +31,13 @@ CONTROL_TOKEN = re.compile(
 )
 ORDINARY_TOKENS = ("<think>", "</think>", "<tool_call>", "</tool_call>")
 """Tokens that published tokenizers add without marking them as special."""
-LISTED_EOS = ("<|call|>", "<|tool_response>", "<|END_OF_TURN_TOKEN|>", "<|content_model_end_sampling|>")
+LISTED_EOS = (
+    "<|call|>",
+    "<|tool_response>",
+    "<|observation|>",
+    "<|END_OF_TURN_TOKEN|>",
+    "<|content_model_end_sampling|>",
+)
 """End tokens that a template does not reveal. The sweep assumes that the model's generation config lists them."""
 MODES: tuple[dict[str, Any], ...] = (
     {},
