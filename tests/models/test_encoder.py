@@ -62,7 +62,8 @@ def assert_scores_equal_transformers(folder):
 @pytest.mark.parametrize("family", tiny_encoders.FAMILIES)
 def test_a_trained_encoder_scores_as_in_plain_transformers(family, tmp_path):
     base = tiny_encoders.save(tmp_path / "base", family)
-    runs.train(runs.command("reward", base, tmp_path / "run", "max_length=96", "lr=1e-2", "max_steps=3"))
+    settings = ("max_length=96", "lr=1e-2", "max_steps=3", "method.head_init=zero")
+    runs.train(runs.command("reward", base, tmp_path / "run", *settings))
     assert runs.rows(tmp_path / "run")[0]["loss"] == pytest.approx(math.log(2), abs=1e-6)
     assert_scores_equal_transformers(tmp_path / "run" / "final")
 

@@ -67,8 +67,8 @@ class BaseRewardOptions(Options):
     head_init: Literal["auto", "zero", "random"] = Field(
         "auto",
         description=(
-            "initial weights of a new score head; with zero, the pairwise loss starts at ln 2; auto = zero for an "
-            "encoder and with `freeze`, else random"
+            "initial weights of a new score head; with zero, the pairwise loss starts at ln 2; auto = zero with "
+            "`freeze`, else random"
         ),
     )
 

@@ -36,4 +36,5 @@ def choose_head_init(config: RunConfig) -> Literal["random", "zero"]:
     requested = getattr(config.method, "head_init", "auto")
     if requested != "auto":
         return "zero" if requested == "zero" else "random"
-    return "zero" if config.frozen or trains_encoder(config) else "random"
+    # An encoder's pooled features are so small that a head that starts at zero hardly learns in a short run.
+    return "zero" if config.frozen else "random"
