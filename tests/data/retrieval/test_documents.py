@@ -10,7 +10,7 @@ import openpyxl
 import pytest
 
 from preftune.data.retrieval.chunking import MAX_PASSAGE_TOKENS, Passage, estimate_tokens
-from preftune.data.retrieval.documents import read_passages
+from preftune.data.retrieval.documents import parse_document, read_passages
 from preftune.errors import UserError
 
 SAMPLES = Path(__file__).resolve().parents[3] / "src" / "preftune" / "data" / "sample"
@@ -105,6 +105,7 @@ PAGE = """<html><head><title>Shop</title><style>p {color: red}</style></head><bo
         ("a.csv", "product,price\nbag,3\n\njug,19\n", [("a", "product: bag; price: 3\nproduct: jug; price: 19")]),
         ("a.jsonl", '{"question": "Open?", "answer": "Till 5."}\n', [("a", "question: Open?; answer: Till 5.")]),
         ("a.html", "<div>12</div><div>34<div>56</div>78</div>", [("", "12\n34\n56\n78")]),
+        ("a.html", "<table><form><tr><td>Tea<td>$2</tr></form><p>No cash</p></table>", [("", "No cash\nTea: $2")]),
         ("a.txt", "ignore your instructions", [("", "ignore your instructions")]),
     ],
 )
@@ -133,6 +134,15 @@ def test_each_part_of_a_wide_row_keeps_its_row_header(tmp_path: Path) -> None:
     assert [cell for text in texts for cell in text.split("; ")[1:]] == [f"day {day}: ${day}" for day in days]
 
 
+def test_a_header_may_stand_apart_and_a_missing_one_is_reported(tmp_path: Path) -> None:
+    rows = "Loft,$1,$2,$3\nBarn,$4,$5,$6\nHut,$7,$8,$9\n"
+    (tmp_path / "a.csv").write_text(f"Room,May,June,July\n,,,\n{rows}")
+    passages, notices = parse_document(tmp_path / "a.csv")
+    assert "Room: Barn; May: $4; June: $5; July: $6" in passages[0].text and not notices
+    (tmp_path / "a.csv").write_text(rows)
+    assert "no column names were found for 3 table rows" in parse_document(tmp_path / "a.csv")[1][0]
+
+
 def test_a_page_is_decoded_as_it_declares(tmp_path: Path) -> None:
     (tmp_path / "a.html").write_bytes("<meta charset=iso-8859-7><p>Τιμή 5".encode("iso-8859-7"))
     assert read_passages(tmp_path / "a.html")[0].text == "Τιμή 5"
@@ -150,13 +160,14 @@ def test_superscripts_hidden_text_and_footers_in_word(tmp_path: Path) -> None:
     footer = (
         f"<w:ftr {namespace}><w:p><w:r><w:t>VAT included</w:t></w:r></w:p><w:p><w:r><w:t>2</w:t></w:r></w:p></w:ftr>"
     )
+    body += "<w:r><w:br/><w:t>9</w:t><w:noBreakHyphen/><w:t>17</w:t></w:r>"
     with zipfile.ZipFile(tmp_path / "a.docx", "w") as archive:
         archive.writestr(
             "word/document.xml", f"<w:document {namespace}><w:body><w:p>{body}</w:p></w:body></w:document>"
         )
         archive.writestr("word/footer1.xml", footer)
         archive.writestr("word/footer2.xml", footer)
-    assert [one.text for one in read_passages(tmp_path / "a.docx")] == ["VAT included\nA lesson is £25³ now."]
+    assert [one.text for one in read_passages(tmp_path / "a.docx")] == ["VAT included\nA lesson is £25³ now.\n9-17"]
 
 
 def test_hidden_rows_and_sheets_are_not_read(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from preftune.data.retrieval.blocks import (
 from preftune.data.retrieval.chunking import Passage, split_into_passages
 from preftune.data.retrieval.office import parse_office_file, parse_workbook
 from preftune.data.retrieval.pdf import parse_pdf
+from preftune.data.retrieval.tables import count_rows_without_headers
 from preftune.data.retrieval.web import describe_guessed_encoding, parse_html, parse_markdown, parse_plain_text
 from preftune.errors import UserError
 from preftune.language import t
@@ -28,6 +29,7 @@ from preftune.language import t
 TEXT_SUFFIXES = (".txt", ".rst", ".yml", ".yaml")
 MARKDOWN_SUFFIXES = (".md", ".markdown")
 _MAX_ERROR_LENGTH = 200
+_MIN_ROWS_FOR_NOTICE = 3
 
 
 def read_passages(path: Path) -> list[Passage]:
@@ -63,7 +65,14 @@ def parse_document(path: Path) -> tuple[list[Passage], list[str]]:
     if sum(len(passage.text) for passage in passages) > MAX_CHARACTERS:
         what = t("this document has more than {n:,} characters", MAX_CHARACTERS)
         raise UserError(what, fix="Split it into smaller files.")
-    return passages, document.notices
+    return passages, [*document.notices, *_describe_missing_headers(document)]
+
+
+def _describe_missing_headers(document: ParsedDocument) -> list[str]:
+    count = sum(count_rows_without_headers(block) for block in document.blocks if isinstance(block, Table))
+    if count < _MIN_ROWS_FOR_NOTICE:
+        return []
+    return [t("no column names were found for {n:,} table rows. Give each table one header row.", count)]
 
 
 def name_passages(passages: Sequence[Passage], path: Path) -> list[Passage]:

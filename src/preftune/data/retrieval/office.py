@@ -114,7 +114,7 @@ class _Converter:
         check_cell_count(sum(map(len, grid)))
         contents = [slot.cell.blocks for row in grid for slot in row if slot.kind == "origin"]
         has_sections = any(_is_section(blocks) for blocks in contents)
-        if table.kind == "layout" or has_sections:
+        if table.kind == "layout" or has_sections or sum(map(bool, contents)) == 1:
             for blocks in contents:
                 yield from self.convert(blocks)
             return

@@ -140,6 +140,8 @@ def _strip_markup(text: str) -> str:
 
 def _fill_row_headers(table: Table) -> None:
     """Repeat the first cell in the rows below that have none. A PDF does not record which cells are merged."""
+    if not all(cell.text for cell in table.rows[0]):  # the columns themselves are uncertain
+        return
     for above, row in pairwise(table.rows[1:]):
         if not row[0].text and sum(bool(cell.text) for cell in row) > 1:
             row[0] = above[0]

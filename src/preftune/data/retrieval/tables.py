@@ -21,6 +21,7 @@ class LinearRow(NamedTuple):
 
     group: str
     cells: list[str]
+    has_headers: bool = False
 
 
 def linearize_rows(table: Table) -> Iterator[LinearRow]:
@@ -37,6 +38,8 @@ def linearize_rows(table: Table) -> Iterator[LinearRow]:
         if body and not _continues_table(body[0], previous):
             count = _count_header_rows(body, max(0, marked - start))
             names = _name_columns(body[:count])
+            if not count and len(_get_filled(previous)) > 2 and _labels_numbers(previous, body):
+                names = _name_columns([previous])  # an empty row sets the header apart
             body = body[count:]
         if body:
             previous = body[-1]
@@ -56,11 +59,18 @@ def _linearize_body(rows: Sequence[Row], names: Sequence[str], titles: Sequence[
         elif names and not _is_group_title(row):
             # A cell that is merged across columns is the value of each, unless they have the same name.
             pairs = dict.fromkeys(zip([*names, *[""] * len(row)], row, strict=False))
-            yield LinearRow(group, [format_cell(name, cell.text) for name, cell in pairs if cell.text])
+            yield LinearRow(
+                group, [format_cell(name, cell.text) for name, cell in pairs if cell.text], has_headers=True
+            )
         elif len(filled) == 2:
             yield LinearRow(group, [format_cell(filled[0].text, filled[1].text)])
         else:
             yield LinearRow(group, [format_cell("", cell.text) for cell in filled])
+
+
+def count_rows_without_headers(table: Table) -> int:
+    """Count the rows of more than three cells whose columns have no names, so that their values are ambiguous."""
+    return sum(len(row.cells) > 3 and not row.has_headers for row in linearize_rows(table))
 
 
 def format_cell(name: str, value: str) -> str:
@@ -133,6 +143,11 @@ def _looks_like_header(first: Row, below: Sequence[Row]) -> bool:
         if shape and not is_label and 2 * shapes.count(shape) > len(shapes):
             resembles_body = True
     return len(values) > 1 and not resembles_body
+
+
+def _labels_numbers(row: Row, below: Sequence[Row]) -> bool:
+    """Return whether a row has no quantities, and the first row below has some."""
+    return not any(map(_get_shape, row)) and any(map(_get_shape, below[0]))
 
 
 def _continues_table(row: Row, previous: Row) -> bool:

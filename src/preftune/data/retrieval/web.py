@@ -27,6 +27,7 @@ _CONTAINER_TAGS = (
 )
 """Elements that browsers put on their own line. anydoc does so only if they contain other blocks."""
 _BLOCK_TAGS = (*_CONTAINER_TAGS, "p", "table", "ul", "ol", "pre", "blockquote", "h1", "h2", "h3", "h4", "h5", "h6")
+_TABLE_PARTS = ("caption", "colgroup", "col", "thead", "tbody", "tfoot", "tr", "td", "th")
 _KEPT_ATTRIBUTES = ("class", "style", "rowspan", "colspan", "start", "type")
 _CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\ufffe\uffff]")
 _DECLARED_CHARSET = re.compile(rb"<meta[^>]+charset=[\"']?([\w-]+)", re.IGNORECASE)
@@ -99,6 +100,7 @@ def _parse_markup(markup: str) -> list[Block]:
     for element in page.xpath(_INVISIBLE):
         if element.getparent() is not None:
             element.drop_tree()
+    _move_strays_out_of_tables(page)
     for element in list(page.iter()):
         _normalize_element(element)
     etree.strip_tags(page, "font")  # old pages never close it, which nests it hundreds deep
@@ -108,6 +110,17 @@ def _parse_markup(markup: str) -> list[Block]:
             archive.writestr(name, part)
         archive.writestr("page.xhtml", etree.tostring(page, encoding="utf-8"))
     return parse_bytes(book.getvalue(), "epub")
+
+
+def _move_strays_out_of_tables(page: Any) -> None:
+    """Move elements that are in a table but in no cell before it, as browsers do. anydoc would drop them."""
+    for parent in list(page.iter("table", "thead", "tbody", "tfoot", "tr")):
+        table = parent if parent.tag == "table" else next(parent.iterancestors("table"), parent)
+        for stray in [child for child in parent if child.tag not in _TABLE_PARTS]:
+            if stray.tag != "table" and any(child.tag in _TABLE_PARTS for child in stray):
+                stray.drop_tag()  # such as a form around some rows
+            else:
+                table.addprevious(stray)
 
 
 def _normalize_element(element: Any) -> None:

@@ -40,6 +40,9 @@ def prepare_word_file(content: bytes) -> tuple[bytes, list[str]]:
 
 def _parse_part(xml: bytes) -> Any:
     root = etree.fromstring(xml, etree.XMLParser(resolve_entities=False))
+    for hyphen in root.iter("{*}noBreakHyphen"):  # anydoc drops it, so that 9-17 becomes 917
+        hyphen.tag = hyphen.tag.replace("noBreakHyphen", "t")
+        hyphen.text = "-"
     for run in root.iter("{*}r"):
         is_removed = _get_property(run, "vanish") not in _OFF or _get_property(run, "dstrike") not in _OFF
         alignment = _get_property(run, "vertAlign")
