@@ -43,7 +43,7 @@ USERS = 30
 CHATS_PER_ROUND = 120
 HELD_OUT_PROMPTS = 100
 PILOT_PROMPTS = 170
-"""The first prompts were used in a pilot, to choose the preference, the learning rate and the judge, and are left out."""
+"""The first prompts are left out: a pilot on them chose the preference, the learning rate and the judge."""
 MAX_PROMPT_WORDS = 10
 ANSWER_TOKENS = 4
 TEMPERATURE = 0.7

@@ -241,4 +241,5 @@ def _read_lineage(connection: Connection, location: str) -> dict[str, str]:
 
 
 def _row_to_model(row: Row[Any]) -> DeployedModel:
-    return DeployedModel(*row)
+    values = row._asdict()
+    return DeployedModel(exchange_ranges=values.pop("exchanges"), judgement_ranges=values.pop("judgements"), **values)

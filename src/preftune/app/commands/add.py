@@ -284,9 +284,13 @@ def generate(
     examples += formats.read(files, on_error="skip").examples
     pairs, equal = drop_identical_comparisons(examples_to_items(merge_by_prompt(examples), "pair"), "pair")
     if not pairs:
-        raise UserError(
-            "all answers to the same question are equal, so there is nothing to judge", fix="Raise --temperature."
-        )
+        fix = "Raise --temperature."
+        if facts:
+            fix = (
+                "Raise --temperature, or choose a larger model: "
+                "answers that the documents do not support all become the fallback reply."
+            )
+        raise UserError("all answers to the same question are equal, so there is nothing to judge", fix=fix)
     added = extend_task(engine, name, "pair", pairs, overlap=overlap)
     left_out = t(", {n} left out, as both answers were equal", equal) if equal else ""
     line = plural(

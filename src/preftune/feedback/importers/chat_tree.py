@@ -50,7 +50,7 @@ class ChatTree:
     def trace_branch(self, last: str | None) -> list[ChatMessage]:
         """Return the messages from the root to `last`."""
         branch: dict[str, ChatMessage] = {}
-        while last in self.messages and last not in branch:
+        while last is not None and last in self.messages and last not in branch:
             branch[last] = self.messages[last]
             last = self.messages[last].parent
         return list(reversed(branch.values()))
