@@ -124,6 +124,6 @@ def test_a_page_says_a_message_in_the_language_of_its_reader() -> None:
     """Also one that was made for somebody else, or in the background."""
     from preftune.app.render import _environment
 
-    said = t("It cannot be told yet.")
+    said = t("People prefer the new answers.")
     with use_language("zh"):
         assert _environment.from_string("{{ said }}").render(said=said) == t(said) != str(said)

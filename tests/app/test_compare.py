@@ -157,10 +157,10 @@ def test_what_cannot_be_told_is_said_with_the_number_that_is_missing(
     admin.post("/compare/people", data={"run": "mine"})
     vote(engine, 1, lambda text: text.startswith("new") == (int(text.rpartition(" ")[2]) < 13))
     page = admin.get("/compare", params={"run": "mine"}).text
-    assert "It cannot be told yet." in page and "About 155 more questions would be needed." in page
+    assert "It is too early to tell." in page and "About 155 more questions would be needed." in page
 
 
-@pytest.mark.parametrize(("wins", "verdict"), [(39, "It cannot be told yet."), (42, "People prefer the new answers.")])
+@pytest.mark.parametrize(("wins", "verdict"), [(39, "It is too early to tell."), (42, "People prefer the new answers.")])
 def test_all_pages_give_the_same_answer(wins: int, verdict: str, client: Client, engine: Engine, runs: Path) -> None:
     """The one that `preftune compare` gives for as many wins of 60."""
     made(runs, lambda n: f"new answer {n}", 60)
@@ -172,7 +172,7 @@ def test_all_pages_give_the_same_answer(wins: int, verdict: str, client: Client,
     assert heading(admin) == verdict
     for page in ("/compare?run=mine", "/summary?run=mine", "/admin", "/summary"):
         assert sentence in admin.get(page).text, page
-    assert ("They prefer mine." if wins > 40 else "It cannot be told yet which answers are best.") in admin.get(
+    assert ("They prefer mine." if wins > 40 else "It is too early to tell which answers are best.") in admin.get(
         "/admin"
     ).text
 

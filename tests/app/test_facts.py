@@ -272,7 +272,7 @@ def test_inventions_are_counted_apart_from_what_people_prefer(client: Client, en
                 update(judgements).where(judgements.c.id == number).values(value={**value, "invented": marked})
             )
     page = admin.get("/compare?run=mine").text
-    assert "People prefer the new answers" in page or "It cannot be told yet" in page
+    assert "People prefer the new answers" in page or "It is too early to tell" in page
     assert "not there in 1 of 4 new answers. Before the training it was 3 of 4." in page
     only = admin.get("/compare?run=mine&only=invented").text
     assert only.count("something here is not there") == 4 and "question 3?" not in only

@@ -22,7 +22,7 @@ def test_a_comparison_on_one_page_for_who_has_no_account(client: Client, engine:
     admin.post("/compare/people", data={"run": "mine"})
     vote(engine, 1, lambda text: text.startswith("new") == (int(text.rpartition(" ")[2]) < 15))
     page = admin.get("/summary?run=mine").text
-    assert "It cannot be told yet." in page and page.count('<section class="asked">') == 5
+    assert "It is too early to tell." in page and page.count('<section class="asked">') == 5
     assert ">75%</tspan>" in page and ">25%</tspan>" in page
     chosen = re.findall(r"<h3>question (\d+)\?</h3>", page)
     assert sorted(int(n) < 15 for n in chosen) == [False, True, True, True, True], (
@@ -40,7 +40,7 @@ def test_a_comparison_on_one_page_for_who_has_no_account(client: Client, engine:
     (link,) = re.findall(r'value="http://testserver(/shared/[^"]+)"', page)
     boss = client()
     page = boss.get(link).text
-    assert "It cannot be told yet." in page and "/summary/share" not in page and "/compare" not in page
+    assert "It is too early to tell." in page and "/summary/share" not in page and "/compare" not in page
     assert boss.get(f"{link}/chart.csv").status_code == 200 and boss.get("/summary?run=mine").url.path == "/sign-in"
     assert boss.get(f"{link[:-1]}{'0' if link[-1] != '0' else '1'}").status_code == 400
     assert client("viewer").post("/summary/share", data={"run": "mine"}).status_code == 403

@@ -69,7 +69,7 @@ def test_the_same_votes_get_the_same_answer_everywhere(
     words = ["--prompts", str(files[0]), "--judge", "length", "--output", str(tmp_path / "command")]
     assert main(["compare", *map(str, files), *words]) == 0
     assert sentence in capsys.readouterr().out and sentence in (tmp_path / "command" / "comparison.html").read_text()
-    answers["preftune compare"] = "cannot be told yet" not in sentence
+    answers["preftune compare"] = "too early to tell" not in sentence
 
     pairs = tmp_path / "pairs.jsonl"
     pairs.write_text(

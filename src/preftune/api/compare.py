@@ -13,16 +13,17 @@ from typing import Any
 
 import numpy as np
 
-from preftune.api.data import Data, Records, read_dataset
+from preftune.api.answer_files import read_answers, sample_answers_to_file
+from preftune.api.data import Data, read_dataset
+from preftune.api.grounded import sample_grounded_answers_to_file
 from preftune.api.models import Model, load_reward
-from preftune.api.sampling import sample
 from preftune.api.settings import build_judge_config as judge_config
-from preftune.config.choices import Precision, SystemTurns
+from preftune.config.choices import Precision
 from preftune.data import formats
 from preftune.data.formats.files import SUFFIXES
-from preftune.data.formats.identity import context_free_id, hash_json, prompt_has_retrieved_context, record_id
+from preftune.data.formats.identity import context_free_id, hash_json, record_id
 from preftune.data.held_out import describe_contamination
-from preftune.data.records import Example, Response
+from preftune.data.records import Example
 from preftune.data.retrieval import open_retriever
 from preftune.distributed.world import require_one_process
 from preftune.errors import UserError
@@ -38,7 +39,7 @@ from preftune.evaluation.reports import side_by_side, versus
 from preftune.evaluation.reports.formatting import shortest_distinct_suffixes
 from preftune.evaluation.verdict import CONFIDENCE_LEVEL, HeadToHead, Standings, compute_standings, describe_power
 from preftune.judges.completion import strip_reasoning
-from preftune.judges.hallucination import ClaimChecker, join_prompt_turns
+from preftune.judges.hallucination import find_hallucinations
 from preftune.judges.judge import build_score_journal_header
 from preftune.judges.judge import score_records as score_all
 from preftune.judges.principles.chat import open_chat
@@ -69,7 +70,7 @@ class ModelAnswers:
     facts: Mapping[str, Any]
     """Provenance: the models, their hashes, the files and the sampling settings."""
     invented: Mapping[str, Sequence[Sequence[str]]]
-    """By record id, each answer's claims that are in neither its prompt nor the known texts. Empty without texts."""
+    """By record id, each answer's unsupported sentences. Empty if there is nothing to check them against."""
 
 
 @dataclass(frozen=True)
@@ -160,7 +161,7 @@ def collect_answers(
 
     Args:
         notes: Stored next to the answers.
-        known: Texts. Claims that are in neither these nor the `documents` are marked as hallucinations.
+        known: Texts, such as the training data. Without documents, claims are compared with their words and numbers.
         images: If False, prompts with images are rejected: a language model as judge reads only text.
         level: The confidence level of the later verdict. It determines the smallest detectable difference.
     """
@@ -178,9 +179,9 @@ def collect_answers(
         raise UserError("a comparison needs two models", where="models", fix="Give two or more models.")
     names = shorten_model_names(paths)
     _reject_reward_models(paths)
-    texts = list(known)
-    for source in {source for source in (documents, options.get("facts")) if source}:
-        texts.extend(map(str, open_retriever(source).passages()))
+    facts = options.get("facts")
+    if documents:
+        open_retriever(documents)  # fail before sampling
     prompt_set = read_dataset(prompts, prompts=True, images=images, **options)
     examples = prompt_set.examples
     settings = {"n": n, "temperature": temperature, "max_new_tokens": max_new_tokens, "seed": seed}
@@ -190,14 +191,16 @@ def collect_answers(
     progress_console().print(power, soft_wrap=True, markup=False, highlight=False)
     folder = Path(output)
     side_by_side.write_side_by_side(folder, names, examples, finished=False, **(notes or {}))
+    answers_folder = folder / side_by_side.ANSWERS_FOLDER
     files = []
     for path, name in zip(paths, names, strict=True):
         if _is_answers_file(path):
             files.append(Path(path))
+        elif facts:
+            file = sample_grounded_answers_to_file(path, name, examples, answers_folder, settings, precision, facts)
+            files.append(file)
         else:
-            files.append(
-                sample_answers_to_file(path, name, examples, folder / side_by_side.ANSWERS_FOLDER, settings, precision)
-            )
+            files.append(sample_answers_to_file(path, name, examples, answers_folder, settings, precision))
     records, missing = _join_answers(examples, files, n, options.get("on_error", "auto"))
     keys = tuple(formats.prompt_key(record) for record in records)
     provenance = {
@@ -207,9 +210,9 @@ def collect_answers(
         "files": [os.path.relpath(file, folder) for file in files],
         **({"n": n} if all(map(_is_answers_file, paths)) else settings),
     }
-    claims = _find_hallucinations(records, texts)
+    claims = find_hallucinations(records, facts or documents, known)
     side_by_side.write_side_by_side(
-        folder, names, records, finished=True, missing=missing, invented=claims, **(notes or {})
+        folder, names, records, finished=True, missing=missing, invented=claims, checked=bool(facts), **(notes or {})
     )
     return ModelAnswers(tuple(names), tuple(files), tuple(records), keys, missing, provenance, claims)
 
@@ -252,17 +255,6 @@ def _join_answers(
             fix="Give the file with the prompts it answers.",
         )
     return records, missing
-
-
-def _find_hallucinations(records: Sequence[Example], texts: Sequence[str]) -> dict[str, Sequence[Sequence[str]]]:
-    """Return each answer's unsupported claims, by record id. Without `texts`, nothing is checked."""
-    if not texts:
-        return {}
-    known = ClaimChecker(texts)
-    claims: dict[str, Sequence[Sequence[str]]] = {}
-    for record in records:
-        claims[record.id] = [known.invented(join_prompt_turns(record), response.text) for response in record.responses]
-    return claims
 
 
 def _hash_model(model: Any) -> str | None:
@@ -314,44 +306,6 @@ def _strip_model_path(path: str) -> str:
 
 def _is_answers_file(path: str) -> bool:
     return path.endswith(SUFFIXES) and Path(path).is_file()
-
-
-def read_answers(file: Path, n: int, on_error: formats.OnError = "auto") -> dict[str, tuple[Response, ...]]:
-    """Read the first `n` answers to each prompt, by prompt key. Prompts with fewer are dropped; empty answers count."""
-    data = formats.read(str(file), on_error="skip", images=True)
-    empty_rows = {row.where for row in data.dropped if row.reason == "empty_response"}
-    if len(data.dropped) > len(empty_rows):
-        data = formats.read(str(file), on_error=on_error, images=True)
-    examples = list(data.examples)
-    if empty_rows:
-        for example in formats.read_prompts(str(file), on_error="skip").examples:
-            if example.where in empty_rows:
-                examples.append(replace(example, responses=(Response(""),)))
-    by_prompt: dict[str, list[Response]] = {}
-    for example in examples:
-        by_prompt.setdefault(formats.prompt_key(example), []).extend(example.responses)
-    return {key: tuple(responses[:n]) for key, responses in by_prompt.items() if len(responses) >= n}
-
-
-def sample_answers_to_file(
-    model: str, name: str, prompts: Sequence[Example], folder: Path, settings: dict[str, Any], precision: Precision
-) -> Path:
-    """Sample the model's answers and return their file. Its name hashes all inputs, so an existing file is reused."""
-    inputs = {
-        "model": load.get_model_identity(model),
-        "precision": precision,
-        "prompts": hash_json(list(map(record_id, prompts))),
-        **settings,
-    }
-    file = folder / f"{name.replace('/', '-')}-{hash_json(inputs)[:8]}.jsonl"
-    if file.exists():
-        progress_console().print(t("{name}: its answers are in {file}", name, file), soft_wrap=True, markup=False)
-        return file
-    folder.mkdir(parents=True, exist_ok=True)
-    # Retrieved passages are in the system turn, and models whose template has none must see them too.
-    system: SystemTurns = "join" if any(prompt_has_retrieved_context(example.prompt) for example in prompts) else "keep"
-    sample(model, Records(tuple(prompts)), output=file, precision=precision, system=system, **settings)
-    return file
 
 
 def _judge_by_scores(

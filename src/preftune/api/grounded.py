@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from preftune.api.compare import read_answers, sample_answers_to_file
+from preftune.api.answer_files import read_answers, sample_answers_to_file
 from preftune.config.choices import Precision
 from preftune.data import formats
 from preftune.data.formats.turns import as_turns

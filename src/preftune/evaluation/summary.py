@@ -69,7 +69,7 @@ def select_key_metrics(metrics: Sequence[Figure]) -> list[Figure]:
     selected = []
     for metric in metrics:
         if metric.key == _LENGTH_CORRELATION:
-            selected.append(replace(metric, name=t("Correlation with length")))
+            selected.append(replace(metric, name=t("Correlation with length"), unit="correlation"))
         elif not metric.key.startswith(hidden):
             selected.append(metric)
     return selected

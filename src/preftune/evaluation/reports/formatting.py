@@ -63,6 +63,7 @@ def format_percent(value: float | None) -> str:
 FORMATTERS_BY_UNIT: dict[str, Callable[[float | None], str]] = {
     "accuracy": format_percent,
     "proportion": format_percent,
+    "correlation": format_fixed,
     "seconds": format_duration,
     "bytes": format_bytes,
 }

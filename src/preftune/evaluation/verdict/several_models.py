@@ -188,4 +188,4 @@ def describe_best_model(ladder: Leaderboard, favourite: str = "", for_length: st
         return t("The best answers: {name}.", name=leaders[0])
     if len(leaders) < len(ladder.ratings):
         return t("The best answers are among these: {names}.", names=t(", ").join(leaders))
-    return t("It cannot be told yet which answers are best.")
+    return t("It is too early to tell which answers are best.")

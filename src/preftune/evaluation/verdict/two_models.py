@@ -94,7 +94,7 @@ class Verdict:
                 **names,
             ),
             "equal": t("Nobody preferred {first} or {second} in any comparison.", **names),
-            "open": t("It cannot be told yet whether {first} or {second} is better: {first} wins {result}.", **names),
+            "open": t("It is too early to tell whether {first} or {second} is better: {first} wins {result}.", **names),
         }[self.state]
 
     @property
@@ -115,17 +115,17 @@ def describe_training_outcome(said: Verdict, by: str) -> str:
         "longer": t("People prefer the new answers, but perhaps only because they are longer."),
         "shorter": t("People prefer the old answers, but perhaps only because they are longer."),
         "equal": t("People find neither answer better."),
-        "open": t("It cannot be told yet."),
+        "open": t("It is too early to tell."),
     }
     of_reward_model = {
         "better": t("Probably yes. Let people confirm it."),
         "worse": t("Probably not. Let people confirm it."),
-        "longer": t("It cannot be told: the new answers may only be longer."),
-        "shorter": t("It cannot be told: the new answers may only be shorter."),
+        "longer": t("It is unclear: the new answers may only be longer."),
+        "shorter": t("It is unclear: the new answers may only be shorter."),
     }
     if by == "people":
         return of_people[said.state]
-    return of_reward_model.get(said.state, t("It cannot be told yet."))
+    return of_reward_model.get(said.state, t("It is too early to tell."))
 
 
 def decide_verdict(

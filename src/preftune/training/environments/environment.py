@@ -173,7 +173,7 @@ def _load_tool(name: str) -> Callable[..., Any]:
         raise UserError(
             t("there is no tool {name!r}", name),
             where="tools",
-            fix=t("Use {tools}, or your own as file.py:function.", " or ".join(TOOLS)),
+            fix=t("Use {tools}, or a custom tool as file.py:function.", " or ".join(TOOLS)),
         )
     tool: Callable[..., Any] = TOOLS[name] if name in TOOLS else load_custom_object(name, "tool")
     return tool
@@ -311,7 +311,7 @@ class EnvironmentSession:
         if not (reply.over or reply.messages):
             fix = "Return a text or messages, or that it is over."
             raise UserError(
-                "`step` of the environment returned no message to go on with",
+                "`step` of the environment returned no next message",
                 where=type(self.instance).__name__,
                 fix=fix,
             )
