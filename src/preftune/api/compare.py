@@ -39,6 +39,7 @@ from preftune.evaluation.reports import side_by_side, versus
 from preftune.evaluation.reports.formatting import shortest_distinct_suffixes
 from preftune.evaluation.verdict import CONFIDENCE_LEVEL, HeadToHead, Standings, compute_standings, describe_power
 from preftune.judges.completion import strip_reasoning
+from preftune.judges.groundedness import open_groundedness_judge
 from preftune.judges.hallucination import find_hallucinations
 from preftune.judges.judge import build_score_journal_header
 from preftune.judges.judge import score_records as score_all
@@ -210,9 +211,18 @@ def collect_answers(
         "files": [os.path.relpath(file, folder) for file in files],
         **({"n": n} if all(map(_is_answers_file, paths)) else settings),
     }
+    weaker_check = bool(facts and open_groundedness_judge().notices)
     claims = find_hallucinations(records, facts or documents, known)
     side_by_side.write_side_by_side(
-        folder, names, records, finished=True, missing=missing, invented=claims, checked=bool(facts), **(notes or {})
+        folder,
+        names,
+        records,
+        finished=True,
+        missing=missing,
+        invented=claims,
+        checked=bool(facts),
+        weaker_check=weaker_check,
+        **(notes or {}),
     )
     return ModelAnswers(tuple(names), tuple(files), tuple(records), keys, missing, provenance, claims)
 
