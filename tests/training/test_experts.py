@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,6 +20,8 @@ from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.optimizer import make_optimizer
 from tests import tiny
 from tests.models.families import small
+from tests.models.test_families import save
+from tests.training import runs
 
 RECORDS = [tiny.record(14, (5, 150), seed=1), tiny.record(12, (7,), seed=2), tiny.record(20, (4, 3), seed=3)]
 for other in RECORDS[1:]:
@@ -103,3 +107,23 @@ def test_a_config_that_does_not_ask_for_the_loss_gets_a_notice_and_a_dense_model
     assert make_learner(tiny.model(), None).balancer is None
     with pytest.raises(UserError, match="router_aux_loss_coef: LlamaForCausalLM has no mixture-of-experts"):
         make_learner(tiny.model(), 0.1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("method", "words"),
+    [
+        ("dpo", ("precision=bf16", "lora.rank=4")),
+        ("grpo", ("precision=fp32", "judge=length", "rollout.max_new_tokens=6", "rollout.n=2")),
+    ],
+)
+def test_a_run_of_a_hybrid_mixture_of_experts_logs_its_router(
+    method: str, words: tuple[str, ...], tmp_path: Path
+) -> None:
+    save("qwen3_next", tmp_path / "start")
+    settings = ("max_steps=1", "router_aux_loss_coef=0.01", "gradient_checkpointing=true", *words)
+    runs.train(runs.command(method, tmp_path / "start", tmp_path / "run", *settings))
+    (row,) = [row for row in runs.rows(tmp_path / "run") if "router_aux_loss" in row]
+    assert 1.9 < row["router_aux_loss"] <= 4 and row["expert_load_max"] >= 1 and row["grad_norm"] >= 0
+    if method == "dpo":
+        assert row["loss"] == pytest.approx(math.log(2))

@@ -306,7 +306,8 @@ class DistillationSteps(OnlineSteps):
         if SEES_BETTER_ANSWER in self.config.teacher.sees:
             if not np.nanmax(record.scores, initial=-math.inf) > np.nanmin(record.scores, initial=math.inf):
                 return None
-            better = self.tokenizer.decode(record.responses[int(np.nanargmax(record.scores))].tolist()).strip()
+            best = record.responses[int(np.nanargmax(record.scores))]
+            better = self.tokenizer.decode_response(record.prompt.tolist(), best.tolist(), tools=example.tools)
         teacher = self.run.teachers.get(self.run.teacher_of(example))
         if teacher is None:
             return None

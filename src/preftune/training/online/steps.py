@@ -247,7 +247,9 @@ class OnlineSteps:
         rows = [
             {
                 "prompt": prompts[record.id].plain_prompt,
-                "responses": [self.tokenizer.decode(response.tolist()) for response in record.responses],
+                "responses": [
+                    self.tokenizer.decode_sample(prompts[record.id].prompt, ids.tolist()) for ids in record.responses
+                ],
                 "scores": record.scores.tolist(),
             }
             for record in rollout.records
