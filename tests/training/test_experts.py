@@ -113,7 +113,7 @@ def test_a_config_that_does_not_ask_for_the_loss_gets_a_notice_and_a_dense_model
 @pytest.mark.parametrize(
     ("method", "words"),
     [
-        ("dpo", ("precision=bf16", "lora.rank=4")),
+        ("dpo", ("precision=bf16",)),
         ("grpo", ("precision=fp32", "judge=length", "rollout.max_new_tokens=6", "rollout.n=2")),
     ],
 )
