@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import warnings
 from pathlib import Path
@@ -12,6 +13,7 @@ from safetensors import safe_open
 
 from preftune.errors import UserError
 from preftune.language import t
+from preftune.models.architecture import has_text_only_class
 from preftune.utils.packages import import_package
 
 ADAPTER_CONFIG_FILE = "adapter_config.json"
@@ -98,6 +100,36 @@ def merge_adapter(model: Any, folder: Path) -> Any:
 
     Raises UserError if the adapter cannot be merged (prompt tuning, for instance) or does not fit this model.
     """
+    text_only = _view_as_text_only(model, folder)
+    if text_only is None:
+        return _merge_with_peft(model, folder)
+    _merge_with_peft(text_only, folder)
+    if text_only not in list(model.children()):  # peft replaces modules, such as the head, in their parent
+        for name, module in text_only.named_children():
+            if name != model.base_model_prefix:
+                setattr(model, name, module)
+    return model
+
+
+def _view_as_text_only(model: Any, folder: Path) -> Any | None:
+    """Return a model that shares the modules of this one, under the names that the adapter uses, if they differ.
+
+    `AutoModelForCausalLM` opens Qwen3.5 without its vision encoder, and then `model.language_model.layers` is called
+    `model.layers`. Other tools and earlier releases make adapters on that model.
+    """
+    if not has_text_only_class(model.config):
+        return None
+    names = read_tensor_shapes(folder / ADAPTER_WEIGHTS_FILE)
+    if not any(name.startswith("base_model.model.model.layers.") for name in names):
+        return None
+    if model.base_model is model:  # Llama 4 contains its text-only class
+        return model.language_model
+    view = copy.copy(model)
+    view._modules = {**model._modules, model.base_model_prefix: model.get_decoder()}
+    return view
+
+
+def _merge_with_peft(model: Any, folder: Path) -> Any:
     peft = import_package("peft")
     try:
         with warnings.catch_warnings(action="ignore"):  # peft warns of missing keys, which are errors below
@@ -113,7 +145,7 @@ def merge_adapter(model: Any, folder: Path) -> Any:
         saved = set(read_tensor_shapes(folder / ADAPTER_WEIGHTS_FILE))
         expected = set(peft.get_peft_model_state_dict(adapted, save_embedding_layers=False))
         unexpected = saved - expected - set(adapted.state_dict())
-        mismatched = sorted(unexpected) + sorted(expected - saved)
+        mismatched = sorted(unexpected) + sorted(expected - saved - _disable_unsaved_experts(adapted, saved))
         if mismatched:
             what = t(
                 "the adapter does not fit its base model: {n} tensors do not match, for instance {wrong}",
@@ -128,6 +160,19 @@ def merge_adapter(model: Any, folder: Path) -> Any:
     except Exception as error:
         text = " ".join(str(error).split())[:200]
         raise UserError(t("the adapter does not fit its base model: {error}", text), where=str(folder)) from error
+
+
+def _disable_unsaved_experts(adapted: Any, saved: set[str]) -> set[str]:
+    """Zero the adapters that peft added to experts although the file has none, and return their tensors' names.
+
+    Since 0.22, peft applies a target such as `down_proj` to the stacked experts too, unlike the version that saved it.
+    """
+    names = set()
+    for name, layer in adapted.named_modules():
+        if hasattr(layer, "parameter_name") and hasattr(layer, "lora_B") and f"{name}.lora_B.weight" not in saved:
+            torch.nn.init.zeros_(layer.lora_B["default"].weight)
+            names |= {f"{name}.lora_A.weight", f"{name}.lora_B.weight"}
+    return names
 
 
 def untie_adapted_embeddings(model: Any) -> None:

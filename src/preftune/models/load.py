@@ -27,7 +27,6 @@ from transformers import (
     MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING,
     AutoConfig,
     AutoModelForCausalLM,
-    AutoModelForImageTextToText,
     AutoTokenizer,
     GenerationConfig,
     PreTrainedModel,
@@ -45,9 +44,13 @@ from preftune.hub import modelscope
 from preftune.hub.huggingface import download_model
 from preftune.language import t
 from preftune.models import adapters, gguf
+from preftune.models.architecture import disable_dropout as disable_dropout
+from preftune.models.architecture import get_language_model_class as get_language_model_class
+from preftune.models.architecture import get_text_only_config, has_text_only_class, request_dequantization
 from preftune.models.attention import PACKED_ATTENTION_NAME as PACKED
 from preftune.models.rounding import get_saved_dtype
 from preftune.models.scoring import Scoring, read_scoring, set_score_label
+from preftune.models.unused_tensors import find_unused_tensors
 from preftune.models.vision import is_vision_language_model, load_processor, read_processor_files
 from preftune.runs.directory import FINAL
 from preftune.runs.manifest import without_secrets
@@ -60,6 +63,7 @@ class ModelSource:
     """The location of a model.
 
     `path` is its folder, `gguf` a file in that folder, `base` the base model of an adapter, and `hub` its Hub id.
+    With `text_only`, a vision-language model is opened without its encoders if transformers has a class for that.
     """
 
     name: str
@@ -67,6 +71,7 @@ class ModelSource:
     gguf: str | None = None
     base: ModelSource | None = None
     hub: str = ""
+    text_only: bool = False
 
     @property
     def whole(self) -> str:
@@ -218,6 +223,7 @@ def get_model_identity(word: str) -> str:
 def silence_transformers() -> Iterator[None]:
     """Silence transformers' progress bars and warnings while loading; errors still raise."""
     verbosity = hf_logging.get_verbosity()
+    shows_progress = hf_logging.is_progress_bar_enabled()
     hf_logging.set_verbosity_error()
     hf_logging.disable_progress_bar()
     try:
@@ -225,7 +231,8 @@ def silence_transformers() -> Iterator[None]:
             yield
     finally:
         hf_logging.set_verbosity(verbosity)
-        hf_logging.enable_progress_bar()
+        if shows_progress:
+            hf_logging.enable_progress_bar()
 
 
 @contextlib.contextmanager
@@ -287,6 +294,9 @@ def load_tokenizer(
 
 def _load_image_reader(source: ModelSource, tokenizer: Any) -> ImageReader | None:
     """Load the image reader of a vision-language model; None for a text-only model."""
+    if source.text_only:
+        what = "an earlier release began this run, and trained this model without its images"
+        raise UserError(what, where=source.name, fix="Start it again with restart=true.")
     if source.base is not None:
         return _load_image_reader(source.base, tokenizer)
     with _wrap_loading_errors(source):
@@ -388,18 +398,6 @@ def require_same_tokens(source: ModelSource, tokenizer: ChatTokenizer, what: str
 # ---------------------------------------------------------------- models
 
 
-def disable_dropout(config: Any) -> dict[str, Any]:
-    """Set every dropout rate in a model's config to 0. Returns the previous rates, to be restored on saving."""
-    previous = {}
-    for key, rate in config.to_dict().items():
-        is_dropout = "dropout" in key or "pdrop" in key
-        if is_dropout and isinstance(rate, float) and rate:
-            previous[key] = rate
-    for key in previous:
-        setattr(config, key, 0.0)
-    return previous
-
-
 def load_causal_lm(
     source: ModelSource,
     *,
@@ -416,7 +414,8 @@ def load_causal_lm(
     if source.base is not None:
         if adapters.is_classifier_adapter(Path(source.path)):
             raise UserError("this adapter is of a reward model, and a language model is needed", where=source.name)
-        model = adapters.merge_adapter(load_causal_lm(source.base, attention=attention, dtype=dtype), Path(source.path))
+        base = load_causal_lm(replace(source.base, text_only=source.text_only), attention=attention, dtype=dtype)
+        model = adapters.merge_adapter(base, Path(source.path))
         model.name_or_path = source.name
         return model.eval()
     with _wrap_loading_errors(source):
@@ -427,11 +426,12 @@ def load_causal_lm(
     _require_decoder(source)
     _ = source.whole  # download now, while the progress bar is visible
     with _wrap_loading_errors(source):
-        model_class = get_language_model_class(config)
+        model_class = AutoModelForCausalLM if source.text_only else get_language_model_class(config)
+        config = _read_language_model_config(source)
         if frozen_in is not None and frozen_in != dtype and get_saved_dtype(config) == frozen_in:
             model = _load(model_class, source.plain, config, attention, frozen_in)
             if any(buffer.dtype == frozen_in for buffer in model.buffers()):  # buffers must keep full precision
-                model = _load(model_class, source.plain, read_config(source.plain), attention, dtype)
+                model = _load(model_class, source.plain, _read_language_model_config(source), attention, dtype)
         else:
             model = _load(model_class, source.plain, config, attention, dtype)
     if source.plain.gguf:  # the weights were dequantised on loading, so the model must not be saved as quantised
@@ -441,11 +441,14 @@ def load_causal_lm(
     return model
 
 
-def get_language_model_class(config: Any) -> Any:
-    """Return the auto class that loads a language model or vision-language model with this config."""
-    if type(config) in MODEL_FOR_CAUSAL_LM_MAPPING:
-        return AutoModelForCausalLM
-    return AutoModelForImageTextToText
+def _read_language_model_config(source: ModelSource) -> Any:
+    """Read the config of what is opened: the whole model, or its language model if only that is wanted or saved."""
+    config = read_config(source.plain)
+    if not has_text_only_class(config):
+        return config
+    if source.text_only or get_language_model_class(config) is AutoModelForCausalLM:
+        return get_text_only_config(config)
+    return config
 
 
 def read_config(source: ModelSource) -> Any:
@@ -466,6 +469,8 @@ def _load(
     """Call `model_class.from_pretrained` with this config. A tensor missing from the files is an error unless `new`."""
     dropouts = disable_dropout(config)
     original_dtype = get_saved_dtype(config)
+    is_quantized = bool(source.gguf or getattr(config, "quantization_config", None))
+    request_dequantization(config)
 
     def load(**options: Any) -> Any:
         return model_class.from_pretrained(
@@ -491,7 +496,9 @@ def _load(
         model.name_or_path = model.config._name_or_path = source.hub.partition("@")[0]
     model.preftune_dropouts = dropouts
     model.preftune_dtype = original_dtype
-    is_multimodal = config.get_text_config() is not config
+    if not is_quantized and not source.text_only:  # quantized tensors would not fit the saved config
+        model.preftune_unused = find_unused_tensors(model, Path(source.whole), report["unexpected_keys"])
+    is_multimodal = config.get_text_config() is not config or is_vision_language_model(config)
     model.preftune_processors = read_processor_files(source.path) if is_multimodal else {}
     return model.eval()
 

@@ -145,39 +145,46 @@ class LoraAdapter:
         else:
             options["exclude_modules"] = [find_score_head(model)[0]]
         config = peft.LoraConfig(**options)
-        self._exclude_experts(model, config, targets)
+        has_full_names = self._exclude_experts(model, config, targets)
         try:
             with warnings.catch_warnings(action="ignore"):  # peft still uses deprecated names of transformers
                 self.peft = peft.get_peft_model(model, config)
         except ValueError as error:
-            names = sorted(
+            linear_names = sorted(
                 {name.rpartition(".")[2] for name, module in model.named_modules() if isinstance(module, nn.Linear)}
             )
             raise UserError(
                 t("no layer matches {targets}", targets),
                 where="lora.targets",
-                fix=t("Layers are {names}.", ", ".join(names)),
+                fix=t("Layers are {names}.", ", ".join(linear_names)),
             ) from error
+        if has_full_names:  # peft shortens the names to their last parts, which would match the experts on loading
+            self.peft.peft_config["default"].target_modules = set(_find_lora_layers(model))
         untie_adapted_embeddings(model)
         self.layers = list(_find_lora_layers(model).values())
         for layer in self.layers:
             layer.forward = partial(_forward, layer)
             layer.adapter_is_off = False
 
-    def _exclude_experts(self, model: Any, config: Any, targets: str | tuple[str, ...]) -> None:
-        """Remove mixture-of-experts weights from the targets. Raises UserError if the user names them.
+    def _exclude_experts(self, model: Any, config: Any, targets: str | tuple[str, ...]) -> bool:
+        """Remove mixture-of-experts weights from the targets. Returns whether the targets are now full layer names.
 
-        transformers stores a layer's experts in one tensor, and PEFT would copy all of it in each forward pass.
+        transformers stores a layer's experts in one tensor, and PEFT would copy all of it in each forward pass. Raises
+        UserError if the user names them.
         """
         if not any(name.endswith("experts") for name, _ in model.named_modules()):
-            return
+            return False
+        self.notices.append("The experts of this model stay as they are: LoRA trains its other linear layers.")
+        if isinstance(targets, str):
+            config.target_modules = _match_linear_layers(model, targets)
+            return True
         from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
 
         try:
             convert_peft_config_for_transformers(config, model, None)
         except ValueError:  # some layers of the experts are named and some are not
             config.target_parameters = targets
-        if config.target_parameters and not isinstance(targets, str):
+        if config.target_parameters:
             what = t(
                 "{targets}: some of these layers are in the experts of this model, which get no adapter",
                 ", ".join(targets),
@@ -188,9 +195,7 @@ class LoraAdapter:
                 fix="Name those of the attention, such as q_proj and v_proj, or leave lora.targets out.",
             )
         config.target_parameters = None
-        config.rank_pattern = {}
-        config.alpha_pattern = {}
-        self.notices.append("The experts of this model stay as they are: LoRA trains its other linear layers.")
+        return False
 
     @contextlib.contextmanager
     def off(self) -> Iterator[None]:
@@ -238,6 +243,19 @@ class LoraAdapter:
         save_file({**load_file(weights_file), **tensors}, weights_file, metadata={"format": "pt"})
         classifier_config = {**json.loads(config_file.read_text()), "task_type": "SEQ_CLS", "modules_to_save": [name]}
         config_file.write_text(json.dumps(classifier_config, indent=2))
+
+
+def _match_linear_layers(model: Any, pattern: str) -> set[str]:
+    """Return the names of the linear layers that match a regular expression; "all-linear" is all but the head."""
+    head = model.get_output_embeddings()
+    names = set()
+    for name, layer in model.named_modules():
+        if type(layer) is not nn.Linear and not is_quantised(layer):  # a subclass may be a router with several outputs
+            continue
+        matches = layer is not head if pattern == "all-linear" else re.fullmatch(pattern, name)
+        if matches:
+            names.add(name)
+    return names
 
 
 def _non_text_module_pattern(model: Any) -> str | None:

@@ -5,6 +5,8 @@ Every command opens its models here: training, sampling, chat, evaluation, judge
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, Literal
 
@@ -16,6 +18,7 @@ from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
 from preftune.errors import UserError
 from preftune.language import t
+from preftune.models.architecture import disable_dropout, get_language_model_class, has_text_only_class
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.cpu.layers import use_memory_efficient_layers
 from preftune.models.encoder import EncoderRewardModel
@@ -24,15 +27,14 @@ from preftune.models.fused import enable_fused_kernels
 from preftune.models.layout import HIDDEN_STATE_TOLERANCE, choose_layout, make_probe_records
 from preftune.models.load import (
     ModelSource,
-    disable_dropout,
     find_score_head,
-    get_language_model_class,
     is_bidirectional_encoder,
     is_encoder_config,
     is_reward_model,
     load_causal_lm,
     load_classifier,
     locate_model,
+    read_config,
 )
 from preftune.models.lora import LoraAdapter, quantise_to_nf4, set_dequantisation_dtype
 from preftune.models.policy import LanguageModel, RewardModel, freeze_model
@@ -103,7 +105,7 @@ def open_reward_model(
         )
     else:
         frozen_in = compute if frozen or lora is not None else None
-        inner = load_causal_lm(source, frozen_in=frozen_in)
+        inner = load_causal_lm(_choose_reward_backbone(source), frozen_in=frozen_in)
         output = inner.get_output_embeddings()
         if output is not None and output.weight is not inner.get_input_embeddings().weight and not language_head:
             output.requires_grad_(False)  # the loss does not use it
@@ -137,6 +139,19 @@ def _prepare_encoder(
         _recompute_activations(model)
 
 
+def _choose_reward_backbone(source: ModelSource) -> ModelSource:
+    """Use only the language model of a vision-language model if transformers has no classifier for the whole."""
+    base = source
+    while base.base is not None:
+        base = base.base
+    if base.gguf:
+        return source
+    config = read_config(base)
+    if has_text_only_class(config) and type(config) not in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
+        return replace(source, text_only=True)
+    return source
+
+
 def _to_model_source(model: str | ModelSource) -> ModelSource:
     return locate_model(model) if isinstance(model, str) else model
 
@@ -152,19 +167,34 @@ def _prepare_model(
         freeze_model(model.hf, compute, head)
     model.to(device)
     set_dequantisation_dtype(model, model.backbone.compute)
-    _require_causal(model)
+    with _refusing_unknown_architectures(model):
+        _require_causal(model)
     use_memory_efficient_layers(model.backbone.hf)
     notice = enable_fused_kernels(model.backbone.hf, model.backbone.device)
     if notice:
         model.backbone.notices.append(notice)
     trainable = lora is not None or any(parameter.requires_grad for parameter in model.parameters())
-    notice = choose_layout(model, backward=trainable and model.backbone.device.type != "cpu")
+    with _refusing_unknown_architectures(model):
+        notice = choose_layout(model, backward=trainable and model.backbone.device.type != "cpu")
     if notice:
         model.backbone.notices.append(notice)
     _add_adapter(model, lora)
     model.to(device)
     if recompute_activations:
         _recompute_activations(model)
+
+
+@contextlib.contextmanager
+def _refusing_unknown_architectures(model: LanguageModel | RewardModel) -> Iterator[None]:
+    """Convert whatever an architecture raises on a probe text to a UserError. Lack of memory is not its fault."""
+    try:
+        yield
+    except (UserError, torch.OutOfMemoryError, MemoryError):
+        raise
+    except Exception as error:
+        reason = f"{type(error).__name__}: {' '.join(str(error).split())[:160]}"
+        what = t("{kind} cannot be run as a language model on text ({reason})", type(model.hf).__name__, reason)
+        raise UserError(what, where=model.hf.name_or_path, fix="Use one of the supported models.") from error
 
 
 def _add_adapter(model: LanguageModel | RewardModel, lora: LoraConfig | None) -> None:

@@ -18,6 +18,7 @@ from transformers.core_model_loading import revert_weight_conversion
 from transformers.modeling_utils import remove_tied_weights_from_state_dict
 
 from preftune.data.packing.chat import ChatTokenizer
+from preftune.models.architecture import restore_dropout
 from preftune.models.encoder import EncoderRewardModel
 from preftune.models.encoder_io import add_head_to_adapter
 from preftune.models.load import find_score_head, get_classifier_class, silence_transformers
@@ -25,6 +26,7 @@ from preftune.models.lora import TensorFactory, lazy_merged_state_dict, merged_s
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.rounding import round_stochastically, write_config_dtype
 from preftune.models.scoring import SCORING_CONFIG_KEY
+from preftune.models.unused_tensors import copy_unused_tensors
 from preftune.utils.durable import apply_default_permissions, sync_directory, sync_file
 
 
@@ -96,6 +98,8 @@ def _write_model_files(
         model.hf.save_pretrained(path, state_dict=state)
     finally:
         model.hf.config = config
+    if served is None:
+        copy_unused_tensors(getattr(model.hf, "preftune_unused", {}), path)
     write_config_dtype(path, dtype)
     _save_turn_ends(model.hf, tokenizer, path)
     tokenizer.tokenizer.save_pretrained(path)
@@ -167,8 +171,7 @@ def _fp32_name_fragments(model: Any) -> list[str]:
 def _original_config(model: Any) -> Any:
     """Return a copy of the config as it was before loading: with its dropout rates, and without packed attention."""
     config = copy.deepcopy(model.config)
-    for key, value in getattr(model, "preftune_dropouts", {}).items():
-        setattr(config, key, value)
+    restore_dropout(config, getattr(model, "preftune_dropouts", {}))
     config._attn_implementation = None
     return config
 

@@ -34,6 +34,7 @@ from preftune.runs.resume import ResumeState
 from preftune.training.data_validation import read_method_records
 from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Learner
+from preftune.training.legacy_models import match_checkpoint_architecture
 from preftune.training.legacy_records import require_same_records, tokenize_for_loss
 from preftune.training.memory import lora_replica_fits
 from preftune.training.model_defaults import choose_head_init, trains_encoder
@@ -127,6 +128,9 @@ def locate_model_and_tokenizer(
 ) -> tuple[load.ModelSource, ChatTokenizer]:
     """Locate the model to train and load its tokenizer. Raises UserError for an unusable model or reference model."""
     source = load.locate_model(config.model)
+    resume = resume or ResumeState.read(config)
+    if resume.manifest is not None:
+        source = match_checkpoint_architecture(source, Path(config.output))
     if config.sequence_parallel > 1:
         require_sequence_parallel_support(source, config.sequence_parallel)
     tokenizer = load_training_tokenizer(source, config, resume)

@@ -25,10 +25,13 @@ class _RecordingTokenizer:
     def __init__(self, tokenizer: Any) -> None:
         self.tokenizer = tokenizer
         self.text = ""
+        self.ids: list[int] = []
 
     def __call__(self, text: Any = None, **options: Any) -> Any:
         self.text = text if isinstance(text, str) else text[0]
-        return self.tokenizer(text, **options)
+        encoded = self.tokenizer(text, **options)
+        self.ids = torch.as_tensor(encoded["input_ids"]).flatten().tolist()
+        return encoded
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.tokenizer, name)
@@ -53,10 +56,17 @@ class ImageReader:
         processor.tokenizer = recorder
         try:
             inputs = processor(text=[text], images=[opened], return_tensors="pt")
-        except (ValueError, IndexError, StopIteration) as error:
+        except Exception as error:  # processors raise anything if a text and its images don't match
             reason = str(error).partition("\n")[0] or type(error).__name__
             what = t("the model's processor refuses the images of a prompt: {error}", reason)
             raise UserError(what, fix="The chat template must write each image: use the model's own.") from error
+        ids = inputs["input_ids"].flatten()
+        if ids.tolist() != recorder.ids:
+            what = t("images are not supported for {kind}: it changes the tokens of a prompt", type(processor).__name__)
+            raise UserError(what, fix="Please report the architecture.")
+        if len(self.token_ids) and not torch.isin(ids, self.token_ids).any():
+            what = "the chat template leaves out the images of a prompt"
+            raise UserError(what, fix="The chat template must write each image: use the model's own.")
         return recorder.text, {name: value for name, value in inputs.items() if isinstance(value, Tensor)}
 
 

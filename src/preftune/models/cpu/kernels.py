@@ -389,7 +389,7 @@ def decode_attention(
     queries = zeros(block * heads + TILE_ROWS, width)
     result = zeros(block * heads + TILE_ROWS, width)
     scores = zeros(block * heads + TILE_ROWS, capacity)
-    scratch = zeros(round_up(heads, TILE_ROWS), capacity)
+    scratch = zeros(round_up(heads, TILE_ROWS), max(capacity, width))  # holds scores, and then outputs
     for part in range(thread, len(lengths) * k.shape[1], threads):
         group = part // k.shape[1]
         head = part % k.shape[1]

@@ -1,0 +1,74 @@
+"""Which transformers class opens a checkpoint, and how its config is adapted for training."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from transformers import (
+    MODEL_FOR_CAUSAL_LM_MAPPING,
+    MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING,
+    AutoModelForCausalLM,
+    AutoModelForImageTextToText,
+    PreTrainedConfig,
+)
+
+_DROPOUT_SETTING = re.compile("dropout|pdrop|layerdrop|drop_path|jitter")
+_DEQUANTIZED_METHODS = ("mxfp4", "fp8")
+"""Formats of published weights that have no backward pass, and that transformers can dequantize while loading."""
+
+
+def get_language_model_class(config: Any) -> Any:
+    """Return the auto class that loads the whole of a language model or vision-language model with this config."""
+    if type(config) not in MODEL_FOR_CAUSAL_LM_MAPPING:
+        return AutoModelForImageTextToText
+    if not has_text_only_class(config):
+        return AutoModelForCausalLM
+    if MODEL_FOR_CAUSAL_LM_MAPPING[type(config)].__name__ in (config.architectures or ()):
+        return AutoModelForCausalLM  # the files hold only the language model
+    return AutoModelForImageTextToText
+
+
+def has_text_only_class(config: Any) -> bool:
+    """Return whether `AutoModelForCausalLM` would open only a part of this vision-language model, as with Qwen3.5."""
+    text_class = MODEL_FOR_CAUSAL_LM_MAPPING.get(type(config), None)
+    whole_class = MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING.get(type(config), None)
+    return text_class is not None and whole_class is not None and text_class is not whole_class
+
+
+def get_text_only_config(config: Any) -> Any:
+    """Return the config of a vision-language model's language model, with the settings that describe the files."""
+    text = config.get_text_config()
+    text.dtype = config.dtype
+    if getattr(config, "quantization_config", None):
+        text.quantization_config = config.quantization_config
+    return text
+
+
+def disable_dropout(config: Any) -> dict[str, Any]:
+    """Set every dropout rate in a config and its sub-configs to 0. Returns the previous rates by dotted name."""
+    previous = {}
+    for key, value in config.to_dict().items():
+        if isinstance(value, float) and value and _DROPOUT_SETTING.search(key):
+            previous[key] = value
+            setattr(config, key, 0.0)
+        elif isinstance(vars(config).get(key), PreTrainedConfig):
+            previous |= {f"{key}.{name}": rate for name, rate in disable_dropout(getattr(config, key)).items()}
+    return previous
+
+
+def restore_dropout(config: Any, rates: dict[str, Any]) -> None:
+    """Set the rates that `disable_dropout` returned."""
+    for dotted_name, rate in rates.items():
+        *parents, name = dotted_name.split(".")
+        part = config
+        for parent in parents:
+            part = getattr(part, parent)
+        setattr(part, name, rate)
+
+
+def request_dequantization(config: Any) -> None:
+    """Make transformers load MXFP4 (gpt-oss) or FP8 weights as plain tensors, which can be trained."""
+    settings = getattr(config, "quantization_config", None)
+    if isinstance(settings, dict) and settings.get("quant_method") in _DEQUANTIZED_METHODS:
+        settings["dequantize"] = True
