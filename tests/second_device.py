@@ -24,12 +24,17 @@ NAME = "pretend"
 class _Device:
     """What the device can do, and who watches it."""
 
+    in_use = False
     float64 = True
     data = True
     watch: Callable[[Any, Any, Any], None] | None = None
 
 
 class _Module(registration._DummyBackendModule):  # type: ignore[misc]
+    def is_available(self) -> bool:
+        """Only inside `second_device()`: otherwise libraries such as peft would load weights onto it in other tests."""
+        return _Device.in_use
+
     def get_amp_supported_dtype(self) -> list[torch.dtype]:
         return [torch.bfloat16, torch.float16]
 
@@ -208,6 +213,6 @@ def second_device(
     """
     find = mock.patch("preftune.distributed.world.find_device", lambda wanted="auto": DEVICE)
     float64_device.cache_clear()
-    device = mock.patch.multiple(_Device, float64=float64, data=data, watch=watch and staticmethod(watch))
+    device = mock.patch.multiple(_Device, in_use=True, float64=float64, data=data, watch=watch and staticmethod(watch))
     with find, device, _NewFromPython(), _New():
         yield DEVICE

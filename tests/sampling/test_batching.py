@@ -21,6 +21,7 @@ from tests import tiny, tiny_images
 from tests.models.test_families import LONGROPE
 from tests.models.test_vision import pictures, records  # noqa: F401
 from tests.sampling.test_engine import PROMPTS, policy
+from tools.conformance.build import build_model
 
 SAMPLINGS = [
     SamplingParams(24),
@@ -72,6 +73,15 @@ def mixed_requests(model: LanguageModel) -> list[BatchedRequest]:
 def test_requests_that_come_and_go_get_the_responses_that_they_get_alone(kind: str) -> None:
     model = policy(kind)
     assert_batched_equals_alone(model, mixed_requests(model), prefill_tokens=5, max_batch_size=4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("model_type", ["deepseek_v3", "dory"], ids=["keys wider than values", "looped layers"])
+def test_unusual_caches_give_the_responses_that_requests_get_alone(model_type: str, tmp_path: Path) -> None:
+    build_model(model_type, tmp_path)
+    model = open_policy(str(tmp_path / "model"))
+    assert model.backbone.packed
+    assert_batched_equals_alone(model, mixed_requests(model)[:3], prefill_tokens=5, max_batch_size=4)
 
 
 def test_a_preempted_request_continues_with_the_same_tokens(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -133,7 +133,7 @@ def _merge_with_peft(model: Any, folder: Path) -> Any:
     peft = import_package("peft")
     try:
         with warnings.catch_warnings(action="ignore"):  # peft warns of missing keys, which are errors below
-            adapted = peft.PeftModel.from_pretrained(model, str(folder))
+            adapted = peft.PeftModel.from_pretrained(model, str(folder), torch_device="cpu")
         if not hasattr(adapted, "merge_and_unload") or not hasattr(adapted.base_model, "merge_adapter"):
             raise UserError(
                 t(

@@ -6,7 +6,9 @@ the other responses to that prompt, and to the earlier tokens of its response.
 
 from __future__ import annotations
 
+import itertools
 from bisect import bisect_left
+from collections.abc import Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -26,8 +28,11 @@ class LayerKVStore:
     def __init__(self) -> None:
         self.data: tuple[Tensor, Tensor] | None = None
 
-    def reserve(self, rows: int, tokens: int, like: Tensor) -> tuple[Tensor, Tensor]:
-        """Return keys and values with at least this capacity. `like` [.., Hkv, d] gives the head shape and dtype."""
+    def reserve(self, rows: int, tokens: int, like: Tensor, key_dim: int | None = None) -> tuple[Tensor, Tensor]:
+        """Return keys and values with at least this capacity. `like` [.., Hkv, d] gives the values' shape and dtype.
+
+        `key_dim` is the size of a key if it is not d, as in DeepSeek's latent attention.
+        """
         old = self.data
         if old is not None:
             old_rows, _, old_tokens, _ = old[1].shape
@@ -37,7 +42,7 @@ class LayerKVStore:
             tokens = max(tokens, old_tokens)
         heads, head_dim = like.shape[-2:]
         tokens = -(-tokens // CAPACITY_MULTIPLE) * CAPACITY_MULTIPLE
-        keys = like.new_zeros((rows, heads, head_dim, tokens))
+        keys = like.new_zeros((rows, heads, key_dim or head_dim, tokens))
         values = like.new_zeros((rows, heads, tokens, head_dim))
         if old is not None:
             keys[:old_rows, :, :, :old_tokens] = old[0]
@@ -59,6 +64,14 @@ class KVCache:
         self.prompts = [LayerKVStore() for _ in range(layers)]
         self.responses = [LayerKVStore() for _ in range(layers)]
 
+    def iter_stores(self) -> Iterator[tuple[LayerKVStore, LayerKVStore]]:
+        """Yield the prompt and response store of each attention call. A layer may make several."""
+        for index in itertools.count():
+            if index == len(self.prompts):
+                self.prompts.append(LayerKVStore())
+                self.responses.append(LayerKVStore())
+            yield self.prompts[index], self.responses[index]
+
 
 class PrefillPlan(PackedPlan):
     """Attention plan for new prompts. It writes their keys and values to the cache, starting at slot `first`."""
@@ -67,7 +80,7 @@ class PrefillPlan(PackedPlan):
         super().__init__(PackedLayout(tuple((length, ()) for length in lengths), shared))
         self.lengths = lengths
         self.first = first
-        self.stores = iter(cache.prompts)
+        self.stores = cache.iter_stores()
 
     def attend(
         self,
@@ -83,7 +96,8 @@ class PrefillPlan(PackedPlan):
         """Cache the keys and values, and compute attention over the packed row. Called once per layer."""
         new_keys = self.layout.spread(k.to(v.dtype), 1).split(self.lengths, 1)
         new_values = self.layout.spread(v, 1).split(self.lengths, 1)
-        keys, values = next(self.stores).reserve(self.first + len(self.lengths), max(self.lengths), v.transpose(0, 1))
+        store, _ = next(self.stores)
+        keys, values = store.reserve(self.first + len(self.lengths), max(self.lengths), v.transpose(0, 1), k.shape[-1])
         for slot, (key, value) in enumerate(zip(new_keys, new_values, strict=True), start=self.first):
             keys[slot, :, :, : key.shape[1]] = key.mT
             values[slot, :, : value.shape[1]] = value
@@ -121,7 +135,7 @@ class DecodePlan:
     """Attention plan for one decoding step: row b is token `own[b]` (from 0) of a response to cache slot `group[b]`."""
 
     def __init__(self, cache: KVCache, group: Tensor, own: Tensor, lengths: Tensor) -> None:
-        self.stores = zip(cache.prompts, cache.responses, strict=True)
+        self.stores = cache.iter_stores()
         self.rows = DecodeRows.of(group, own, lengths)
         self.longest = int(own.max()) + 1
         self.position = self.rows.prompt + own
@@ -141,7 +155,7 @@ class DecodePlan:
         q, k, v = (x.transpose(0, 1) for x in (q, k.to(v.dtype), v))
         prompts, responses = next(self.stores)
         assert prompts.data is not None
-        response_kv = responses.reserve(len(v), self.longest, v)
+        response_kv = responses.reserve(len(v), self.longest, v, k.shape[-1])
         output = decode_attention(q, k, v, *prompts.data, *response_kv, self.rows, window, scaling, softcap, sinks)
         return output.transpose(0, 1)
 
@@ -200,7 +214,7 @@ def decode_attention(
     weights = torch.softmax(scores, -1)
     from_response = weights[..., prompt_capacity : prompt_capacity + response_capacity] @ own_values[:count]
     from_prompt = by_row(by_prompt(weights[..., :prompt_capacity]) @ prompt_values[:groups])
-    return (from_prompt + from_response).reshape(count, heads, head_dim)
+    return (from_prompt + from_response).reshape(count, heads, v.shape[-1])
 
 
 def _make_attention_mask(rows: DecodeRows, prompt_capacity: int, response_capacity: int, window: int | None) -> Tensor:

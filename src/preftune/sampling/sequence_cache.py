@@ -39,12 +39,13 @@ class CacheBlock:
         row = len(self.members)
         rows = _next_power_of_two(row + 1)
         self.members.append(member)
-        for old, new, prompts in zip(source.cache.responses, self.cache.responses, self.cache.prompts, strict=True):
-            assert old.data is not None
+        for old, (prompts, new) in zip(source.cache.responses, self.cache.iter_stores(), strict=False):
+            if old.data is None:  # the model has layers without attention
+                break
             old_keys, old_values = (tensor[source_row] for tensor in old.data)
             like = old_values.transpose(0, 1)
-            prompts.reserve(rows, 1, like)
-            keys, values = new.reserve(rows, length + 1, like)
+            prompts.reserve(rows, 1, like, old_keys.shape[1])
+            keys, values = new.reserve(rows, length + 1, like, old_keys.shape[1])
             keys[row, :, :, :length] = old_keys[:, :, :length]
             values[row, :, :length] = old_values[:, :length]
 
@@ -110,7 +111,7 @@ class ChunkPlan:
     """Attention plan for consecutive prompt tokens from position `start`, which see the tokens cached before them."""
 
     def __init__(self, cache: KVCache, start: int, total: int) -> None:
-        self.stores = iter(cache.responses)
+        self.stores = cache.iter_stores()
         self.start = start
         self.total = total
 
@@ -127,7 +128,8 @@ class ChunkPlan:
     ) -> Tensor:
         """Cache the [Hkv, n, d] keys and values, and attend with the [H, n, d] queries. Called once per layer."""
         end = self.start + k.shape[1]
-        keys, values = (tensor[0] for tensor in next(self.stores).reserve(1, self.total, v.transpose(0, 1)))
+        _, store = next(self.stores)
+        keys, values = (tensor[0] for tensor in store.reserve(1, self.total, v.transpose(0, 1), k.shape[-1]))
         keys[:, :, self.start : end] = k.mT
         values[:, self.start : end] = v
         visible_keys = keys[:, :, :end].mT.contiguous()

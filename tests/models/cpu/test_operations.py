@@ -114,7 +114,9 @@ PROMPTS, GROUP, OWN = [70, 3, 129], [0, 2, 0, 1, 2, 2, 0], [0, 33, 64, 12, 5, 0,
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("heads", "kv", "width"), [(9, 3, 64), (4, 4, 32), (14, 2, 64), (8, 1, 80), (64, 1, 16)])
+@pytest.mark.parametrize(
+    ("heads", "kv", "width"), [(9, 3, 64), (4, 4, 32), (14, 2, 64), (8, 1, 80), (64, 1, 16), (4, 1, 512)]
+)
 @pytest.mark.parametrize("window", [None, 1, 20, 64, 130])
 @BOTH
 def test_attention_of_a_decoding_step(dtype, heads, kv, width, window):
