@@ -130,6 +130,8 @@ def save(path: Path, kind: str = "llava", *, scale: float = 4.0) -> Path:
     model = AutoModelForImageTextToText.from_config(AutoConfig.for_model(kind, **options)).float().eval()
     with torch.no_grad():
         for name, parameter in model.named_parameters():
+            if "mm_input_projection" in name:  # Gemma 3 initialises it to zero, and would not see its images
+                parameter.normal_(std=0.02)
             if parameter.ndim >= 2 and "embed" not in name:
                 parameter.mul_(scale)
     model.save_pretrained(path)

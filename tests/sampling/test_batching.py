@@ -76,7 +76,7 @@ def test_requests_that_come_and_go_get_the_responses_that_they_get_alone(kind: s
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("model_type", ["deepseek_v3", "dory"], ids=["keys wider than values", "looped layers"])
+@pytest.mark.parametrize("model_type", ["deepseek_v3", "longcat_flash"], ids=["wide keys", "two calls a layer"])
 def test_unusual_caches_give_the_responses_that_requests_get_alone(model_type: str, tmp_path: Path) -> None:
     build_model(model_type, tmp_path)
     model = open_policy(str(tmp_path / "model"))
