@@ -146,7 +146,7 @@ def test_a_reward_model_on_qwen_is_read_by_transformers(qwen: Path, tmp_path: Pa
 def test_a_run_that_began_with_the_text_only_class_is_resumed_with_it(
     qwen: Path, lora: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    words = runs.command("sft", qwen, tmp_path / "run", "data.limit=12", "max_length=400", *lora)
+    words = runs.command("sft", qwen, tmp_path / "run", "data.limit=12", *lora)
     locate = setup.locate_model_and_tokenizer
 
     def locate_as_before(*arguments: Any) -> tuple[Any, Any]:
