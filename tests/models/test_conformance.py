@@ -25,7 +25,6 @@ MOST_USED = (
     "mistral",
     "deepseek_v3",
 )
-MAY_BE_PADDED = {"qwen3_5"}
 
 
 def check(model_type: str, folder: Path) -> Result:
@@ -39,7 +38,19 @@ def test_a_most_used_family_passes_every_check(model_type: str, tmp_path: Path) 
     result = check(model_type, tmp_path)
     assert result.problems == [], result.checked["tracebacks"]
     assert ("images" in result.checks) == (model_type in READS_IMAGES)
-    assert result.outcome == "works" or model_type in MAY_BE_PADDED
+    assert result.outcome == "works"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "model_type",
+    ["deepseek_v32", "phimoe", "mamba", "llama4"],
+    ids=["sparse attention", "a router that samples", "layers that peft refuses", "a nested language model"],
+)
+def test_an_unusual_architecture_passes_every_check_that_has_a_reference(model_type: str, tmp_path: Path) -> None:
+    build_model(model_type, tmp_path)
+    result = Result(model_type, {}, check_model(tmp_path, images=False))
+    assert [problem for problem in result.problems if "untested" not in problem] == []
 
 
 @pytest.mark.long

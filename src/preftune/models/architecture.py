@@ -67,6 +67,20 @@ def restore_dropout(config: Any, rates: dict[str, Any]) -> None:
         setattr(part, name, rate)
 
 
+def count_kv_values_per_token(config: Any) -> int:
+    """Return how many numbers a KV cache holds for each token. Head sizes may differ by layer, as in Gemma 4."""
+    text = config.get_text_config()
+    layers = text.per_layer_config if getattr(text, "is_heterogeneous", False) else [text] * text.num_hidden_layers
+    total = 0
+    for layer in layers:
+        heads = getattr(layer, "num_key_value_heads", None) or layer.num_attention_heads
+        head_dim = getattr(layer, "head_dim", None) or layer.hidden_size // layer.num_attention_heads
+        key_dim = getattr(layer, "qk_head_dim", None) or head_dim
+        value_dim = getattr(layer, "v_head_dim", None) or head_dim
+        total += heads * (key_dim + value_dim)
+    return total
+
+
 def request_dequantization(config: Any) -> None:
     """Make transformers load MXFP4 (gpt-oss) or FP8 weights as plain tensors, which can be trained."""
     settings = getattr(config, "quantization_config", None)

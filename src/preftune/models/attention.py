@@ -32,7 +32,8 @@ BLOCK = 128
 """Number of queries, and of keys, in a FlexAttention block."""
 _SHARED_PREFIX_RECORD = -1
 """Record index of the tokens in the prefix that all prompts share."""
-_UNSUPPORTED_OPTIONS = ("position_bias", "head_mask", "cache", "alibi")
+_UNSUPPORTED_OPTIONS = ("position_bias", "head_mask", "cache", "alibi", "sinks", "indices", "block_indices")
+"""Sparse attention passes `indices`. A probe is too short to show that they are ignored: it selects all its keys."""
 
 
 class PackedPlan:

@@ -27,6 +27,8 @@ from preftune.models.vision import find_non_text_modules
 from preftune.utils.packages import import_package
 
 _HALF_DTYPES = (torch.bfloat16, torch.float16)
+_MAMBA_TYPES = ("falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h")
+"""Architectures in which PEFT refuses to adapt `out_proj`, because fused kernels read its weight directly."""
 TensorFactory = Callable[[torch.device | None], Tensor]
 """Computes a tensor on a device, or with None on the model's device."""
 
@@ -146,6 +148,10 @@ class LoraAdapter:
             options["exclude_modules"] = [find_score_head(model)[0]]
         config = peft.LoraConfig(**options)
         has_full_names = self._exclude_experts(model, config, targets)
+        if targets == "all-linear" and model.config.model_type in _MAMBA_TYPES:
+            names = _match_linear_layers(model, "all-linear")
+            config.target_modules = {name for name in names if not name.endswith(".out_proj")}
+            has_full_names = True
         try:
             with warnings.catch_warnings(action="ignore"):  # peft still uses deprecated names of transformers
                 self.peft = peft.get_peft_model(model, config)

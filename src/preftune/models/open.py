@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -39,6 +40,7 @@ from preftune.models.load import (
 from preftune.models.lora import LoraAdapter, quantise_to_nf4, set_dequantisation_dtype
 from preftune.models.policy import LanguageModel, RewardModel, freeze_model
 from preftune.models.scoring import Scoring
+from preftune.models.train_mode import disable_training_noise
 
 
 def open_policy(
@@ -169,6 +171,7 @@ def _prepare_model(
     set_dequantisation_dtype(model, model.backbone.compute)
     with _refusing_unknown_architectures(model):
         _require_causal(model)
+        disable_training_noise(model, partial(_compute_probe_states, model))
     use_memory_efficient_layers(model.backbone.hf)
     notice = enable_fused_kernels(model.backbone.hf, model.backbone.device)
     if notice:
@@ -252,6 +255,12 @@ def build_meta_model(
     if recompute_activations:
         _recompute_activations(model)
     return model, linear
+
+
+def _compute_probe_states(model: LanguageModel | RewardModel) -> torch.Tensor:
+    record = make_probe_records(min(model.hf.config.get_text_config().vocab_size, 100))[1]
+    with model.backbone.unpacked():
+        return model.states(collate([record]).to(model.backbone.device))
 
 
 @torch.no_grad()

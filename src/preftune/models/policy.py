@@ -101,7 +101,7 @@ class Backbone(nn.Module):
     def decoder(self) -> Any:
         """The transformers model without its head."""
         if self.hf.base_model is self.hf:  # Llama 4 has another name for its decoder
-            return self.hf.model if hasattr(self.hf, "model") else self.hf.get_decoder()
+            return getattr(self.hf, "language_model", self.hf).model
         return self.hf.base_model
 
     @contextlib.contextmanager

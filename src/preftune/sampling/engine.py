@@ -25,6 +25,7 @@ from preftune.data.packing.images import BatchImages, get_prompt_images
 from preftune.data.packing.tokenized_record import shareable_prefix
 from preftune.errors import UserError
 from preftune.language import t
+from preftune.models.architecture import count_kv_values_per_token
 from preftune.models.logprobs import apply_bias_and_softcap
 from preftune.models.policy import LanguageModel, get_language_head
 from preftune.models.positions import use_rope_for_length
@@ -54,11 +55,8 @@ def choose_cache_bytes(gigabytes: float, device: torch.device) -> int:
 
 def count_cache_tokens(model: LanguageModel, cache_bytes: int) -> int:
     """Return the number of tokens whose keys and values fit in `cache_bytes`."""
-    config = model.hf.config.get_text_config()
-    kv_heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
-    head_dim = getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
     item_size = 2 if model.backbone.compute == torch.bfloat16 else 4
-    bytes_per_token: int = 2 * config.num_hidden_layers * kv_heads * head_dim * item_size
+    bytes_per_token = count_kv_values_per_token(model.hf.config) * item_size
     return max(1, cache_bytes // bytes_per_token)
 
 

@@ -28,6 +28,7 @@ from preftune.distributed.ulysses import SequenceGroup
 from preftune.methods import find_method
 from preftune.methods.distillation import DistillationConfig
 from preftune.models import logprobs
+from preftune.models.architecture import count_kv_values_per_token
 from preftune.models.cpu import COMPILED, cpu_kernels_enabled
 from preftune.models.cpu.layers import use_memory_efficient_layers
 from preftune.models.load import ModelSource, locate_model, read_config
@@ -202,12 +203,10 @@ def _estimate_frozen_bytes(source: ModelSource, compute: torch.dtype) -> float:
 
 def _estimate_kv_cache_bytes(config: Any, source: ModelSource, compute: torch.dtype) -> float:
     """Return the bytes of the KV cache of a whole rollout: each prompt once, and its responses."""
-    model = read_config(_base_source(source).plain).get_text_config()
-    heads = getattr(model, "num_key_value_heads", None) or model.num_attention_heads
-    width = getattr(model, "head_dim", None) or model.hidden_size // model.num_attention_heads
+    values_per_token = count_kv_values_per_token(read_config(_base_source(source).plain))
     sampled = config.rollout.n * config.rollout.max_new_tokens
     tokens = config.prompts_per_rollout * (max(1, config.max_length - config.rollout.max_new_tokens) + sampled)
-    return float(2 * model.num_hidden_layers * heads * width * compute.itemsize * tokens)
+    return float(values_per_token * compute.itemsize * tokens)
 
 
 def _base_source(source: ModelSource) -> ModelSource:
