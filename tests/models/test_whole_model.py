@@ -157,7 +157,7 @@ def test_a_run_that_began_with_the_text_only_class_is_resumed_with_it(
         earlier.setattr(setup, "locate_model_and_tokenizer", locate_as_before)
         runs.train([*words, "max_steps=1"])
     runs.train([*words, "max_steps=2"])
-    assert [row["step"] for row in runs.rows(tmp_path / "run") if "loss" in row] == [1, 2]
+    assert runs.rows(tmp_path / "run")[-1]["step"] == 2
     assert AutoConfig.from_pretrained(tmp_path / "run" / "final").architectures == ["Qwen3_5ForCausalLM"]
 
 

@@ -27,6 +27,7 @@ _WIDTH = ("embed_dim", "hidden_size", "d_model", "n_embd", "emb_dim", "hidden_di
 _HEAD_COUNT = ("num_attention_heads", "num_heads", "n_head", "n_heads", "decoder_attention_heads", "attention_heads")
 _LIMITS = {
     r".*vocab_size.*": VOCABULARY,
+    r"index(er)?_(n|num)_heads": 32,  # with few heads, many keys tie at a score of 0, and top-k is arbitrary
     r".*(intermediate|ffn|mlp|inner|d_ff|dff|expert_hidden).*(size|dim)\w*|d_ff|dff|n_inner|d_inner": 32,
     r"(num|n|moe_num)_(local_|routed_)?experts|zero_expert_num": 4,
     r"num_experts_per_tok(en)?|moe_top_?k|moe_k|top_k_experts|num_selected_experts|experts_per_token": 2,

@@ -79,7 +79,7 @@ OVERRIDES: dict[str, dict[str, Any]] = {
     "qwen2_vl": _QWEN_VISION,
     "qwen3_omni_moe_text": {**_HEAD, "hidden_size": 144},
     "qwen4_exp_text": {
-        "indexer_n_heads": 2,
+        "indexer_n_heads": 32,
         "indexer_kv_heads": 1,
         "indexer_head_dim": 256,
         "indexer_budget": 48,

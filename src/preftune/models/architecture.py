@@ -13,7 +13,7 @@ from transformers import (
     PreTrainedConfig,
 )
 
-_DROPOUT_SETTING = re.compile("dropout|pdrop|layerdrop|drop_path|jitter")
+_DROPOUT_SETTING = re.compile("dropout|pdrop|layerdrop|drop_path")
 _DEQUANTIZED_METHODS = ("mxfp4", "fp8")
 """Formats of published weights that have no backward pass, and that transformers can dequantize while loading."""
 

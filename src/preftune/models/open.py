@@ -171,7 +171,7 @@ def _prepare_model(
     set_dequantisation_dtype(model, model.backbone.compute)
     with _refusing_unknown_architectures(model):
         _require_causal(model)
-        disable_training_noise(model, partial(_compute_probe_states, model))
+        disable_training_noise(model.hf, partial(_compute_probe_states, model))
     use_memory_efficient_layers(model.backbone.hf)
     notice = enable_fused_kernels(model.backbone.hf, model.backbone.device)
     if notice:

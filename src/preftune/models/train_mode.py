@@ -11,25 +11,28 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from transformers import GradientCheckpointingLayer, PreTrainedModel
 
 
 @torch.no_grad()
 def disable_training_noise(model: nn.Module, compute_states: Callable[[], Tensor]) -> None:
-    """Keep the innermost modules in evaluation mode if training mode changes the hidden states of a probe text.
+    """Keep modules in evaluation mode if the forward pass on a probe text is random in training mode.
 
-    Layers that contain other modules stay in training mode, which activation checkpointing needs.
+    The decoder and its layers stay in training mode, which activation checkpointing needs.
     """
     expected = compute_states().float()
     with torch.random.fork_rng(devices=[]):  # new weights are initialised later, from the run's seed
+        rng_state = torch.get_rng_state()
         model.train()
         try:
             actual = compute_states().float()
         finally:
             model.eval()
-    if torch.allclose(actual, expected):
+        draws_numbers = not torch.equal(rng_state, torch.get_rng_state())
+    if not draws_numbers and torch.allclose(actual, expected):
         return
     for module in model.modules():
-        if next(module.children(), None) is None:
+        if not isinstance(module, PreTrainedModel | GradientCheckpointingLayer):
             module.register_forward_pre_hook(_switch_to_evaluation)
 
 
