@@ -2,7 +2,7 @@
 
     python -m pytest -n 2 --cov=preftune --cov-context=test --cov-report=   # coverage: once, and after large changes
     python -m tools.planted 300                                        # 300 bugs, over all modules
-    python -m tools.planted 40 losses evaluation/verdict.py            # only in these
+    python -m tools.planted 40 losses evaluation/verdict               # only in these
 
 Each bug is tried in a process that has already done the imports. It is written to a file, so that subprocesses started
 by a test see it too.

@@ -197,6 +197,8 @@ def test_figures_of_steps() -> None:
     }
     assert figures == {
         "step_accuracy": 0.75,
+        "majority_accuracy": 0.75,
+        "more_than_majority": 0.0,
         "step_auc": 1.0,
         "mistakes_found": 1.0,
         "right_passed": pytest.approx(2 / 3),

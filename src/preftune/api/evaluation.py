@@ -23,10 +23,10 @@ class _MetricsDisplay:
         return summarize_metrics(self.figures)
 
     def _list_notes(self) -> list[str]:
-        """Return the lines above the metrics: the summary if it compares with a baseline, then contamination."""
+        """Return the lines above the metrics: contamination, then the summary if there is a baseline."""
         has_baseline = any(metric.key in ("baseline_accuracy", "majority_accuracy") for metric in self.figures)
         notes = [self.summary] if has_baseline else []
-        return [*notes, *getattr(self, "about_training", ())]
+        return [*getattr(self, "about_training", ()), *notes]
 
     def __getitem__(self, key: str) -> Estimate:
         estimates = {figure.key: figure.estimate for figure in self.figures}

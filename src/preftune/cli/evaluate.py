@@ -77,13 +77,13 @@ def evaluate_command(
 
 
 def _print_evaluation(console: Console, report: EvaluationReport, *, all_metrics: bool) -> None:
-    """Print the answer in one line, any contamination warning, the table, and then what was evaluated."""
+    """Print any contamination warning, the answer in one line, the table, and then what was evaluated."""
     from preftune.evaluation.summary import describe_length_bias, select_key_metrics, summarize_metrics
 
     print_line = partial(console.print, soft_wrap=True, markup=False)
-    print_line(summarize_metrics(report.figures), style="bold")
-    for warning in report.about_training:
+    for warning in report.about_training:  # contamination changes how to read the answer
         print_line(warning, style="yellow")
+    print_line(summarize_metrics(report.figures), style="bold")
     key_metrics = select_key_metrics(report.figures)
     if all_metrics:
         console.print(build_metrics_table(report.figures, report.request.level))
