@@ -52,6 +52,7 @@ def chat(
     documents = None
     if facts:
         documents = open_retriever(facts)
+        documents.build_index()
         for notice in documents.notices:
             console.print(notice, style="yellow", soft_wrap=True, markup=False)
         print_notices(open_groundedness_judge().prepare([str(passage) for passage in documents.passages()]))
