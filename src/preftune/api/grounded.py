@@ -90,6 +90,9 @@ def _choose_response(prompt: Example, attempts: Sequence[Response], retriever: R
     texts = [response.text for response in attempts]
     turns = as_turns(prompt.prompt)
     sent = ground_answer(retriever, turns, texts[0], resample=lambda attempt: texts[min(attempt, len(texts) - 1)])
-    response = attempts[texts.index(sent.text)] if sent.text in texts else Response(sent.text)
+    if sent.text in texts:
+        response = attempts[texts.index(sent.text)]
+    else:
+        response = Response(sent.text, meta=attempts[0].meta)  # the meta names the model
     check = {"outcome": sent.outcome, "first_answer": texts[0], "unsupported": list(sent.verdict.unsupported)}
     return replace(response, meta={**response.meta, GROUNDEDNESS_KEY: check})
