@@ -144,9 +144,10 @@ def test_a_model_writes_the_second_answer_to_questions_with_one(
         ("We sell good tea.", "Reply from Jonas"),
         ("See our list of tea.", "Template"),
     }
+    fallback = "I don't know that. I'll ask a colleague."  # what users get in place of the model's ungrounded answers
     assert {question: found[question] for question in ("Are you open?", "Who are you?")} == {
-        "Are you open?": {("From 8 to 18.", "Reply from Jonas"), ("Are you open? Yes, a.", "model-a")},
-        "Who are you?": {("We are a shop.", "Template"), ("Who are you? Yes, a.", "model-a")},
+        "Are you open?": {("From 8 to 18.", "Reply from Jonas"), (fallback, "model-a")},
+        "Who are you?": {("We are a shop.", "Template"), (fallback, "model-a")},
     }
     with engine.connect() as connection:
         assert connection.execute(select(tasks.c.name, tasks.c.overlap)).all() == [("week 2", 2)]
@@ -159,7 +160,7 @@ def test_a_model_whose_template_takes_no_system_turn_reads_facts_too(tmp_path: P
     (model / "chat_template.jinja").write_text(
         "{% if messages[0].role == 'system' %}{{ raise_exception('no') }}{% endif %}" + tiny.TEMPLATE
     )
-    (tmp_path / "questions.txt").write_text("How much is tea?\n")
+    (tmp_path / "questions.csv").write_text("prompt,response\nHow much is tea?,Tea costs 3.\n")
     words = [
         "--facts",
         tmp_path / "tea.txt",
@@ -170,9 +171,8 @@ def test_a_model_whose_template_takes_no_system_turn_reads_facts_too(tmp_path: P
         "--output",
         tmp_path / "out",
     ]
-    assert (
-        main(["feedback", "generate", str(tmp_path / "questions.txt"), *map(str, words), "--max-new-tokens", "8"]) == 0
-    )
+    words += ["--second", "--max-new-tokens", "8"]
+    assert main(["feedback", "generate", str(tmp_path / "questions.csv"), *map(str, words)]) == 0
     assert list(texts(open_database(str(tmp_path / "project")))) == ["How much is tea?"]
 
 
