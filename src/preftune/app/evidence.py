@@ -30,7 +30,8 @@ def preview_evidence(prompt: Any, answers: Sequence[str]) -> Markup:
     text = Markup(render_markdown(best)).striptags()
     if len(text) > MAX_PREVIEW_LENGTH:
         text = text[:MAX_PREVIEW_LENGTH] + "…"
-    phrases = {phrase for answer in answers for phrase in find_copied_phrases(answer, prompt)}
+    sentences = [sentence for answer in answers for sentence in _LINE_END.split(answer)]
+    phrases = {phrase for sentence in sentences for phrase in find_copied_phrases(sentence, prompt)}
     return _mark_phrases(text, phrases)
 
 

@@ -244,6 +244,10 @@ function forgetConversation() {
 document.getElementById("anew").addEventListener("click", forgetConversation);
 document.getElementById("forget").addEventListener("submit", forgetConversation);
 
+const privacy = document.querySelector(".privacy");
+addEventListener("pointerdown", (event) => privacy.contains(event.target) || (privacy.open = false));
+addEventListener("keydown", (event) => event.key === "Escape" && (privacy.open = false));
+
 if (keep) {
   keep.checked = !localStorage.getItem(NOT_KEPT);
   keep.addEventListener("change", () => localStorage.setItem(NOT_KEPT, keep.checked ? "" : "yes"));
