@@ -83,12 +83,12 @@ class Embedder:
     def embed_passages(self, texts: Sequence[str]) -> np.ndarray:
         """Return one vector per passage."""
         prompt = self._prompts.get("document") or self._prompts.get("passage") or ""
-        return self._embed([prompt + text for text in texts], "Indexing passages", store=True)
+        return self._embed([prompt + text for text in texts], t("Indexing passages"), store=True)
 
     def embed_questions(self, texts: Sequence[str], *, store: bool = False) -> np.ndarray:
         """Return one vector per question. Only a dataset's questions are worth caching (`store`)."""
         prompt = self._prompts.get("query") or ""
-        return self._embed([prompt + text for text in texts], "Retrieving passages", store=store)
+        return self._embed([prompt + text for text in texts], t("Retrieving passages"), store=store)
 
     def _embed(self, texts: Sequence[str], title: str, *, store: bool) -> np.ndarray:
         with closing(_VectorCache(self._cache_name)) as stored:

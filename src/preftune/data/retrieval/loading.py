@@ -46,7 +46,10 @@ class LoadedDocument:
 def load_documents(files: Sequence[Path]) -> list[LoadedDocument]:
     """Load each file from the cache, or parse it."""
     loaded = []
-    with closing(_Worker()) as worker, show_progress("Reading documents", len(files), _MIN_FILES_FOR_PROGRESS) as bar:
+    with (
+        closing(_Worker()) as worker,
+        show_progress(t("Reading documents"), len(files), _MIN_FILES_FOR_PROGRESS) as bar,
+    ):
         for file in files:
             loaded.append(_load_document(file, worker))
             if bar:
