@@ -17,6 +17,7 @@ from preftune.feedback.export import build_training_records
 from preftune.feedback.importers.chats import ChatImportResult, import_chat_export, read_chat_export
 from preftune.feedback.inbox import list_inbox
 from preftune.feedback.retention import delete_end_user
+from tests.feedback.test_production_store import log
 
 
 @pytest.fixture
@@ -85,6 +86,22 @@ def test_the_newest_feedback_entry_counts_and_updates_the_chat(project: Engine, 
     rated = [(one.answer, one.rating, one.comment) for one in list_inbox(project, "all")[1] if one.rating]
     assert rated == [("Ten.", -1, "too_short: Which day?")]
     assert not pairs(project), "an answer with a thumb down wins nothing"
+
+
+def test_feedback_goes_to_the_answers_that_serve_recorded(project: Engine, tmp_path: Path) -> None:
+    log(project, "someone else's", "Open?", answer="Ten.", end_user="u2")
+    log(project, "first", "Open?", answer="Nine.", end_user="u1")
+    log(project, "second", "Open?", answer="Ten. ", end_user="u1", model="candidate", finished=False)
+    entries = [webui_feedback("a2", 1, rating=1)]
+    assert load(project, tmp_path / "feedback.json", entries).new == 2
+    assert load(project, tmp_path / "feedback.json", entries).known == 4
+    (rated,) = [one for one in list_inbox(project, "all")[1] if one.rating]
+    assert (rated.completion_id, rated.regenerates, rated.model, rated.finished) == (
+        "second",
+        "first",
+        "candidate",
+        False,
+    )
 
 
 def test_a_deleted_user_does_not_come_back_with_an_old_export(project: Engine, tmp_path: Path) -> None:

@@ -61,6 +61,8 @@ def _print_report(result: ProjectReport) -> None:
     for ranking in result.rankings:
         if ranking.ladder:
             _print_ladder(console, ranking.ladder)
+        for duel in ranking.duels[:3]:  # as on the summary page; the JSON has all pairs
+            console.print(duel.verdict.sentence(duel.first, duel.second))
     _print_means(console, result)
     _print_agreements(console, result)
     _print_disputes(console, result)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from sqlalchemy import Connection, Engine, select, update
+from sqlalchemy import Connection, Engine, and_, or_, select, update
 
 from preftune.data.formats.files import DataSource, resolve_sources
 from preftune.data.reasons import RowError, get_reason_meaning
@@ -31,6 +31,8 @@ _SUFFIXES = (".json", ".jsonl", ".json.gz", ".jsonl.gz")
 _SAMPLE_ROWS = 20
 _BATCH_SIZE = 200
 """Exchanges per transaction, so that a large import does not hold up a running server."""
+MAX_CLOCK_GAP = 600
+"""An anonymous recorded answer matches an imported one only if their times are at most this many seconds apart."""
 DELETED_USER = "the user's data was deleted"
 OTHER_ROW = "not a chat"
 
@@ -132,19 +134,48 @@ def _read_rows(tool: Any, rows: Sequence[Any]) -> list[Exchange | str]:
 def import_chat_export(engine: Engine, export: ChatExport, by: int | None = None) -> ChatImportResult:
     """Add an export's exchanges, and update the feedback of known ones. Importing it again changes nothing.
 
-    An export without a thumb does not remove a stored one. Users whose data was deleted stay deleted.
+    An export without a thumb does not remove a stored one. Users whose data was deleted stay deleted. If
+    `preftune serve` recorded an answer, the feedback goes to that exchange, which knows the model and the whole prompt.
     """
     counts = Counter[str]()
+    recorded_ids: dict[str | None, str] = {}  # by imported id; an answer comes after the one that it replaces
     for start in range(0, len(export.exchanges), _BATCH_SIZE):
         with locked_transaction(engine) as connection:
             deletions = load_deletion_times(connection)
             for exchange in export.exchanges[start : start + _BATCH_SIZE]:
-                counts[_import_exchange(connection, exchange, deletions)] += 1
+                recorded_id = _find_recorded(connection, exchange, recorded_ids.values())
+                if recorded_id:
+                    recorded_ids[exchange.completion_id] = recorded_id
+                linked = replace(
+                    exchange,
+                    completion_id=recorded_id or exchange.completion_id,
+                    regenerates=recorded_ids.get(exchange.regenerates, exchange.regenerates),
+                )
+                counts[_import_exchange(connection, linked, deletions)] += 1
     if counts["new"] or counts["updated"]:
         with engine.begin() as connection:
             log_event(connection, by, "imported conversations", {"source": export.tool, "answers": counts["new"]})
     left_out = export.left_out + Counter({DELETED_USER: counts["deleted"]})
     return ChatImportResult(counts["new"], counts["updated"], counts["known"], left_out)
+
+
+def _find_recorded(connection: Connection, exchange: Exchange, taken: Collection[str]) -> str | None:
+    """Return the completion id under which `preftune serve` recorded this answer. Exports do not keep that id."""
+    created = exchange.created or 0.0
+    is_recent = exchanges.c.stored.between(created - MAX_CLOCK_GAP, created + MAX_CLOCK_GAP)
+    is_asker = and_(exchanges.c.end_user.is_(None), is_recent)
+    if exchange.end_user:
+        is_asker = or_(exchanges.c.end_user == clean_id(exchange.end_user), is_asker)
+    query = select(exchanges.c.completion_id, exchanges.c.answer, exchanges.c.created).where(
+        is_asker, exchanges.c.source == "serve", exchanges.c.question == clean_text(exchange.question)
+    )
+    answer = clean_text(exchange.answer).strip()
+    matches = [
+        row for row in connection.execute(query) if row.answer.strip() == answer and row.completion_id not in taken
+    ]
+    if not matches:
+        return None
+    return str(min(matches, key=lambda row: abs(row.created - created)).completion_id)
 
 
 def _import_exchange(connection: Connection, exchange: Exchange, deletions: Mapping[str, float]) -> str:
@@ -157,6 +188,8 @@ def _import_exchange(connection: Connection, exchange: Exchange, deletions: Mapp
     stored = connection.execute(select(exchanges).where(of_id)).one()
     texts = {"comment": exchange.comment, "correction": exchange.correction}
     given: dict[str, Any] = {name: clean_text(text).strip() for name, text in texts.items() if text and text.strip()}
+    if exchange.end_user and stored.end_user is None:
+        given["end_user"] = clean_id(exchange.end_user)
     if exchange.rating:
         given["rating"] = exchange.rating
     if exchange.regenerates or stored.regenerates:  # the user may have gone back to another answer
