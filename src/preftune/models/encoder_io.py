@@ -87,7 +87,8 @@ def open_encoder_reward_model(
     """Load an encoder as a reward model, on the CPU. `new_head` allows an encoder that has no score head yet."""
     is_new = new_head is not None and not load.is_reward_model(source)
     scoring = (scoring or Scoring()) if is_new else None
-    classifier = load_encoder_classifier(source, heads=scoring and scoring.heads, label=label)
+    heads = None if scoring is None else scoring.heads
+    classifier = load_encoder_classifier(source, heads=heads, label=label)
     token_type = get_response_token_type(load.read_tokenizer(source))
     model = EncoderRewardModel(classifier, compute=compute, scoring=scoring, response_token_type=token_type)
     if is_new and new_head == "zero":
