@@ -25,7 +25,7 @@ SEARCH_REVISION = 1
 """Raise it when a question gets different passages. It invalidates cached indexes."""
 BM25_WEIGHT = 0.2
 """The share of BM25 in a hybrid score, chosen on FeedbackQA's training and validation questions."""
-CONVERSATION_WEIGHT = 0.9
+CONVERSATION_WEIGHT = 0.95
 """A match with the last two questions together counts this much, relative to a match with the last one."""
 _MIN_TEXTS_TO_CACHE = 1000
 _MAX_CACHED_INDEXES = 8
