@@ -478,6 +478,7 @@ def test_every_format_can_be_looked_at(client: Callable[..., TestClient]) -> Non
     pages = {
         name: upload(admin, f"{row}\n", "data.jsonl").text for name, row in EXAMPLES.items() if name != "plain-text"
     }
+    assert "These are chats from Open WebUI" in pages.pop("open-webui"), "its example has a thumb"
     assert [name for name, page in pages.items() if 'class="sample"' not in page] == []
 
 
