@@ -28,17 +28,17 @@ from preftune.methods import METHODS
 from preftune.models import load
 from preftune.training.learner import Learner
 
-SIZES = {"hidden_size": 512, "intermediate_size": 1792, "num_hidden_layers": 4, "num_key_value_heads": 2}
+SIZES = {"hidden_size": 256, "intermediate_size": 896, "num_hidden_layers": 4, "num_key_value_heads": 1}
 ARCHITECTURES: dict[str, dict[str, Any]] = {
     "qwen3_5_text": {
         "layer_types": ["linear_attention"] * 3 + ["full_attention"],
-        "num_attention_heads": 4,
-        "linear_num_key_heads": 8,
-        "linear_num_value_heads": 8,
+        "num_attention_heads": 2,
+        "linear_num_key_heads": 4,
+        "linear_num_value_heads": 4,
     },
-    "lfm2": {"layer_types": ["conv", "conv", "full_attention", "conv"], "num_attention_heads": 8},
+    "lfm2": {"layer_types": ["conv", "conv", "full_attention", "conv"], "num_attention_heads": 4},
 }
-VOCABULARY = 8192
+VOCABULARY = 4096
 """Small enough that the language head is a similar share of the work as in the published models."""
 MAX_LENGTH = 1024
 
@@ -111,7 +111,7 @@ def main() -> None:
     """Measure each architecture."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--data", type=Path, default=HH)
-    parser.add_argument("--steps", type=int, default=4, help="the first is not counted")
+    parser.add_argument("--steps", type=int, default=3, help="the first is not counted")
     parser.add_argument("--architectures", nargs="+", default=list(ARCHITECTURES), choices=list(ARCHITECTURES))
     options = parser.parse_args()
     data = data_file(options.data)

@@ -101,7 +101,7 @@ def find_routers(model: Any) -> Routers | None:
     top_k = next((getattr(config, name) for name in names if getattr(config, name, None)), None)
     layers: dict[nn.Module, int] = {}
     for part in model.modules():
-        recorder = (getattr(part, "_can_record_outputs", None) or {}).get("router_logits")
+        recorder: Any = (getattr(part, "_can_record_outputs", None) or {}).get("router_logits")
         if getattr(recorder, "target_class", None) is None or getattr(part, "config", None) is not config:
             continue
         for name, layer in part.named_modules():

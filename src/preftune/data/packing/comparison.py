@@ -30,7 +30,7 @@ def compare_with_template(
     outcomes = []
     for record in records:
         for index in np.flatnonzero(record.finished):
-            outcomes.append(_compare(chat, record.keep([index]), references) or deviation or "different")
+            outcomes.append(_compare(chat, record.keep([int(index)]), references) or deviation or "different")
     return outcomes
 
 

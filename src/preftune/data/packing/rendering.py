@@ -61,9 +61,9 @@ class ResponseRenderer:
         question = [Message("user", QUESTION)]
         for options in ({}, THINKING_OFF):
             try:
-                prompt = self._encode(self.template.prompt(question, **options))
+                prompt = self._encode(self.template.prompt(question, (), **options))
                 finished = self._encode(
-                    self.template.conversation([*question, Message("assistant", ANSWER)], **options)
+                    self.template.conversation([*question, Message("assistant", ANSWER)], (), **options)
                 )
             except ChatTemplateError:
                 continue
