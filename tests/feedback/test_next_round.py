@@ -141,6 +141,11 @@ def test_an_ab_test_counts_each_user_once(loop: Loop) -> None:
     assert loop.round().state == "promoted"
 
 
+def test_thumbs_of_one_kind_train_nothing(loop: Loop) -> None:
+    loop.rate(30, rating=-1)
+    assert "both thumbs up and thumbs down" in loop.round().sentences[0] and not loop.trainings
+
+
 def test_a_candidate_does_not_wait_forever(loop: Loop) -> None:
     loop.rate(30)
     loop.round()

@@ -73,6 +73,11 @@ class MethodSuggestion:
         return is_image_method(self.method)
 
     @property
+    def lacks_a_label(self) -> bool:
+        """Whether the method needs both good and bad responses, and its records have only one kind."""
+        return self.method == "kto" and not all(count_binary_labels(self.records))
+
+    @property
     def comments(self) -> int:
         """The number of comments in its records, which have one per line."""
         return sum(len(str(record.meta.get("comment") or "").splitlines()) for record in self.records)
@@ -155,6 +160,11 @@ def suggest_methods(records: Sequence[Example], guideline: str = "") -> list[Met
             settings |= teacher_context
         candidates.append(MethodSuggestion("distill", "Learn this guideline by heart", why, text_records, settings))
     return [suggestion for suggestion in candidates if suggestion.records]
+
+
+def choose_round_method(records: Sequence[Example]) -> MethodSuggestion | None:
+    """Return the offline text method that can use the most records: KTO for thumbs, DPO if all feedback is pairs."""
+    return next((option for option in suggest_methods(records) if option.method in ("dpo", "kto", "sft")), None)
 
 
 def _suggest_kto_for_thumbs(records: Sequence[Example], rated: Sequence[Example]) -> MethodSuggestion:

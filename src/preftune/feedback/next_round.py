@@ -32,10 +32,9 @@ from preftune.feedback.exchange_records import CAPPED_REASON, build_exchange_rec
 from preftune.feedback.export import aggregate_annotations
 from preftune.feedback.methods import (
     MethodSuggestion,
-    count_binary_labels,
+    choose_round_method,
     project_split_rule,
     split_held_out,
-    suggest_methods,
 )
 from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX
 from preftune.feedback.promotion import ComparisonOptions, judge_candidate
@@ -50,7 +49,6 @@ from preftune.utils.durable import write_atomically
 PLAN_FILE = "round.json"
 TRAINING_FILE = "training.jsonl"
 HELD_OUT_FILE = "held-out.jsonl"
-ROUND_METHODS = ("dpo", "kto", "sft")
 DEFAULT_MIN_FEEDBACK = 50
 RESERVED_SETTINGS = ("model", "data", "eval_data", "output", "use", "resume", "restart")
 
@@ -214,8 +212,8 @@ def _plan_round(
     # Without this, cron would retrain on a rejected round's data until chance favours a candidate.
     last_tried = next((model for model in deployments.list_models(engine) if model.parent is not None), live)
     untried = feedback if last_tried.id == live.id else load_new_feedback(snapshot, last_tried)
-    suggestion = _choose_method(feedback.records)
-    shortage = _describe_shortage(suggestion, _choose_method(untried.records), min_feedback)
+    suggestion = choose_round_method(feedback.records)
+    shortage = _describe_shortage(suggestion, choose_round_method(untried.records), min_feedback)
     if shortage or suggestion is None:
         return RoundStatus("no_feedback", [shortage])
     training, held_out = split_held_out(suggestion.records, project_split_rule(engine))
@@ -242,11 +240,6 @@ def _plan_round(
     return plan
 
 
-def _choose_method(records: Sequence[Example]) -> MethodSuggestion | None:
-    """Return the method that can use the most records: KTO for thumbs, DPO if all feedback is pairs."""
-    return next((option for option in suggest_methods(records) if option.method in ROUND_METHODS), None)
-
-
 def _describe_shortage(suggestion: MethodSuggestion | None, untried: MethodSuggestion | None, wanted: int) -> str:
     """Say what feedback is missing for a round, or return an empty string."""
     new = len(untried.records) if untried else 0
@@ -254,7 +247,7 @@ def _describe_shortage(suggestion: MethodSuggestion | None, untried: MethodSugge
         return t(
             "Nothing was trained: there is new feedback on {n} questions, and a round needs {wanted}.", new, wanted
         )
-    if suggestion.method == "kto" and not all(count_binary_labels(suggestion.records)):
+    if suggestion.lacks_a_label:
         return t("Nothing was trained: a round needs both thumbs up and thumbs down.")
     prompts = len(set(map(formats.prompt_key, suggestion.records)))
     if prompts < 5:
