@@ -26,6 +26,7 @@ nav:
       - app.md
       - data.md
       - feedback.md
+      - production.md
       - choosing-a-method.md
       - dpo.md
       - running.md
@@ -43,11 +44,17 @@ nav:
       - reference/settings.md
       - reference/api.md
       - reference/formats.md
+      - reference/models.md
+      - reference/model-families.md
       - reference/methods.md
       - reference/online-methods.md
       - reference/judges.md
+      - reference/retrieval.md
+      - reference/groundedness.md
       - reference/figures.md
       - reference/feedback.md
+      - reference/team-chat.md
+      - reference/serving.md
       - reference/http-api.md
       - reference/runs.md
       - reference/gpus.md
