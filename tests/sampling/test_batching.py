@@ -8,9 +8,12 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
+from transformers import AutoConfig, AutoModelForCausalLM
 
 from preftune.errors import UserError
 from preftune.models import load
+from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.sampling.batching import BatchedRequest, ContinuousBatcher
@@ -18,11 +21,23 @@ from preftune.sampling.engine import LocalEngine, count_cache_tokens
 from preftune.sampling.samples import Sample
 from preftune.sampling.sampling import SamplingParams
 from tests import tiny, tiny_images
+from tests.models.families import small
 from tests.models.test_families import LONGROPE
 from tests.models.test_vision import pictures, records  # noqa: F401
 from tests.sampling.test_engine import PROMPTS, policy
 from tools.conformance.build import build_model
 
+HYBRIDS = [
+    "lfm2",
+    "qwen3_5_text",
+    "qwen3_next",
+    "olmo_hybrid",
+    "bamba",
+    "granitemoehybrid",
+    "jamba",
+    "nemotron_h",
+    "zamba2",
+]
 SAMPLINGS = [
     SamplingParams(24),
     SamplingParams(9, 0.0),
@@ -46,8 +61,10 @@ def make_request(
     return BatchedRequest(engine, prompt, sampling, seed)
 
 
-def assert_batched_equals_alone(model: LanguageModel, requests: list[BatchedRequest], **options: Any) -> None:
-    """Submit one request per step."""
+def assert_batched_equals_alone(
+    model: LanguageModel, requests: list[BatchedRequest], **options: Any
+) -> list[BatchedRequest]:
+    """Submit one request per step, and return them in the order in which they ended."""
     batcher = ContinuousBatcher(model, **options)
     late = [*requests]
     samples: dict[BatchedRequest, Sample | None] = {}
@@ -62,6 +79,7 @@ def assert_batched_equals_alone(model: LanguageModel, requests: list[BatchedRequ
         assert batched is not None
         assert (batched.ids, batched.finish, batched.text_end) == (alone.ids, alone.finish, alone.text_end)
         np.testing.assert_allclose(batched.logp, alone.logp, atol=2e-4)
+    return [*samples]
 
 
 def mixed_requests(model: LanguageModel) -> list[BatchedRequest]:
@@ -102,6 +120,18 @@ def test_a_preempted_request_continues_with_the_same_tokens(monkeypatch: pytest.
 def test_a_model_without_packed_rows_answers_one_request_at_a_time() -> None:
     model = LanguageModel(tiny.model(scale=2.0), packed=False)
     assert_batched_equals_alone(model, mixed_requests(model)[1:3])
+
+
+@pytest.mark.few(1)
+@pytest.mark.parametrize("kind", HYBRIDS)
+def test_requests_to_a_hybrid_model_take_turns(kind: str) -> None:
+    torch.manual_seed(0)
+    inner = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **small(kind)))
+    if kind in HYBRIDS[:2]:  # as they are loaded, for packed training
+        inner.set_attn_implementation(PACKED_ATTENTION_NAME)
+    model = LanguageModel(inner)
+    requests = [make_request(model, prompt, SamplingParams(n)) for prompt, n in zip(PROMPTS, (6, 2, 3), strict=False)]
+    assert assert_batched_equals_alone(model, requests)[0] is requests[1], "a later request ends first"
 
 
 def test_long_sequences_of_a_model_with_dynamic_rope_keep_their_frequencies() -> None:

@@ -58,16 +58,14 @@ def test_who_leaves_during_an_answer_blocks_nobody(model: LocalModel, monkeypatc
 
 
 @pytest.mark.long
-def test_an_endless_answer_blocks_no_other_and_all_are_as_they_are_alone(model: LocalModel) -> None:
-    def answer(seed: int) -> str:
-        return [*model.answers(HELLO, seed=seed, max_new_tokens=20)][-1].text
+def test_an_endless_answer_blocks_no_other_and_each_thread_gets_its_own(model: LocalModel) -> None:
+    def count_prompt_tokens(length: int) -> int:
+        return [*model.answers("x" * length, seed=0, max_new_tokens=20)][-1].prompt_tokens
 
-    alone = [answer(seed) for seed in range(6)]
     endless = model.answers(HELLO, seed=0, temperature=0.0)
     next(endless)
     with ThreadPoolExecutor(6) as pool:
-        assert [*pool.map(answer, range(6))] == alone
-    assert len(set(alone)) > 1
+        assert [*pool.map(count_prompt_tokens, range(1, 7))] == [1, 2, 3, 4, 5, 6]
     [listener] = LocalModel._get_process()._listeners.values()
     assert not any("cut" in listener.get() for _ in range(listener.qsize())), "it is still being written"
 

@@ -7,6 +7,7 @@ them. Up to rounding, a response is the one that `LocalEngine.generate` samples 
 
 from __future__ import annotations
 
+import inspect
 import threading
 from collections import defaultdict, deque
 from collections.abc import Sequence
@@ -57,6 +58,8 @@ class BatchedRequest:
     """Number of tokens in the KV cache."""
     position_offset: int = field(default=0, init=False)
     """Position minus index of the tokens after the prompt. An image may span fewer positions than it has tokens."""
+    past: Any = field(default=None, init=False, repr=False)
+    """The transformers cache of a request to a hybrid model."""
 
     @cached_property
     def row(self) -> RunningSequence:
@@ -120,6 +123,20 @@ class ContinuousBatcher:
     def _capacity(self) -> int:
         return count_cache_tokens(self.model, self._cache_bytes)
 
+    @cached_property
+    def _takes_turns(self) -> bool:
+        """Whether requests are interleaved instead of batched, because a packed row cannot hold recurrent states."""
+        return self.model.backbone.is_hybrid and {self._cache_name, "position_ids"} <= self._decoder_parameters
+
+    @cached_property
+    def _decoder_parameters(self) -> set[str]:
+        return set(inspect.signature(self.model.backbone.decoder.forward).parameters)
+
+    @property
+    def _cache_name(self) -> str:
+        """The name of the decoder's cache argument and output, which depends on the version of transformers."""
+        return "cache" if "cache" in self._decoder_parameters else "past_key_values"
+
     @property
     def is_busy(self) -> bool:
         """Whether any request is running or waiting."""
@@ -144,7 +161,7 @@ class ContinuousBatcher:
             return ended
         head = self._prepare_model()
         with self.model.backbone.precision():
-            ready, states = self._forward()
+            ready, states = self._forward_in_turns() if self._takes_turns else self._forward()
             if ready:
                 self._sample_next_tokens(ready, head(states))
         for request in ready:
@@ -173,13 +190,14 @@ class ContinuousBatcher:
         self.running.remove(request)
         self._cache.remove(request)
         request.cached = 0
+        request.past = None
 
     def _must_run_alone(self, request: BatchedRequest) -> bool:
         """Return whether a request cannot share a packed row, or may change how the model is run."""
         backbone = self.model.backbone
-        if not backbone.decodes_packed or request.sampling.logits is not None:
+        if not (backbone.decodes_packed or self._takes_turns) or request.sampling.logits is not None:
             return True
-        if get_prompt_images(request.prompt) is not None and not backbone.proven:
+        if get_prompt_images(request.prompt) is not None and (self._takes_turns or not backbone.proven):
             return True
         return 0 < (backbone.same_rope_up_to or 0) < len(request.prompt) + len(request.row.uniform)
 
@@ -233,6 +251,8 @@ class ContinuousBatcher:
             self.model.eval()
             self._contexts.enter_context(use_rope_for_length(self.model.hf, backbone.same_rope_up_to or 1))
             self._contexts.enter_context(precast_linear_weights(backbone.decoder, backbone.compute))
+            if self._takes_turns:
+                self._contexts.enter_context(backbone.unpacked())
             self._head = InferenceHead(self.model)
         return self._head
 
@@ -260,6 +280,23 @@ class ContinuousBatcher:
         plan = ConcatenatedPlan([len(part.requests) * part.tokens for part in parts], [part.plan for part in parts])
         states = self._run_decoder(self._to_tensor(ids)[None], self._to_tensor(positions)[None], plan)
         return [*last_indices], states[self._to_tensor([*last_indices.values()])]
+
+    def _forward_in_turns(self) -> tuple[list[BatchedRequest], Tensor]:
+        """Like `_forward`, with one call for each decoding request, and for the whole of the oldest new prompt."""
+        ready = [request for request in self.running if request.is_decoding]
+        ready += [request for request in self.running if not request.is_decoding][:1]
+        states = []
+        for request in ready:
+            output = self.model.backbone.decoder(
+                input_ids=self._to_tensor(request.next_ids(request.length))[None],
+                position_ids=self._to_tensor(range(request.cached, request.length))[None],
+                use_cache=True,
+                **{self._cache_name: request.past},
+            )
+            request.past = output.get(self._cache_name)
+            request.cached = 0 if request.past is None else request.length
+            states.append(output.last_hidden_state[0, -1])
+        return ready, torch.stack(states)
 
     def _prefill_with_images(self, request: BatchedRequest) -> tuple[list[BatchedRequest], Tensor]:
         """Prefill a prompt in one piece, because the model needs all tokens of its images at once."""
