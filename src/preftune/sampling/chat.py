@@ -19,7 +19,7 @@ from preftune.text import strip_partial_character
 from preftune.utils.device import compute_dtype, find_device
 
 IDLE_SECONDS = 300.0
-"""Seconds without a request after which a model is unloaded, and after which `worker.py` exits."""
+"""Seconds without a request after which a model is unloaded, and after which `chat_process.py` exits."""
 UNLIMITED_TOKENS = 2**20
 """`max_new_tokens` of an answer that may fill the model's context."""
 

@@ -223,7 +223,7 @@ class LocalModel:
     def answers(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
         """Yield growing prefixes of the answer, or of the continuation if `prompt` is a string.
 
-        See `preftune.sampling.worker` for the sampling settings.
+        See `preftune.sampling.chat_process` for the sampling settings.
         """
         return (update for update in self._stream(prompt, **sampling) if not isinstance(update, Waiting))
 

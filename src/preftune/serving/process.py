@@ -1,4 +1,4 @@
-"""The client of the inference process (`sampling/worker.py`), which any number of threads may use at once."""
+"""The client of the inference process (`sampling/chat_process.py`), which any number of threads may use at once."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class InferenceProcess:
     """One run of the inference process."""
 
     def __init__(self) -> None:
-        command = [sys.executable, "-P", "-m", "preftune.sampling.worker"]
+        command = [sys.executable, "-P", "-m", "preftune.sampling.chat_process"]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, encoding="utf-8")
         self._ids = itertools.count()
         self._listeners: dict[int, SimpleQueue[Line | None]] = {}

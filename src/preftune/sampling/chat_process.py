@@ -1,4 +1,4 @@
-"""The inference process behind `serve` and the app: `python -m preftune.sampling.worker`.
+"""The inference process behind `serve` and the app: `python -m preftune.sampling.chat_process`.
 
 Each line on stdin is a JSON request with an `id`, the name of a `model` and a `prompt` (a conversation, or a text to
 continue). Without a prompt the model is only loaded, and `{"cancel": id}` cancels a request. Requests to one model are
