@@ -120,17 +120,19 @@ def measure_chats(server: Server, questions: Sequence[str], long_message: str, t
     }
 
 
-def compare_batch_sizes(model: str, chats: int, tokens: int) -> None:
+def compare_batch_sizes(model: str, chats: int, tokens: int, sizes: Sequence[int]) -> None:
     dialogues = [json.loads(line)["chosen"] for line in QUESTIONS.read_text(encoding="utf-8").splitlines()]
     questions = [dialogue.split("\n\nAssistant:")[0].removeprefix("\n\nHuman: ") for dialogue in dialogues]
     long_message = " ".join(questions)[:LONG_MESSAGE_CHARACTERS]
     texts = []
-    for size in (1, 32):
+    for size in sizes:
         with start_server("-m", "preftune", "serve", model, "--batch-size", str(size)) as server:
             result = measure_chats(server, questions[:chats], long_message, tokens)
         texts.append(result.pop("texts"))
         print(json.dumps({"batch_size": size, "load": os.getloadavg()[0], **result}), flush=True)
-    print(json.dumps({"identical_answers": sum(a == b for a, b in zip(*texts, strict=True)), "of": chats}))
+    if len(sizes) > 1:
+        identical = sum(len(set(answers)) == 1 for answers in zip(*texts, strict=True))
+        print(json.dumps({"identical_answers": identical, "of": chats}))
 
 
 def time_request(server: Server, stream: bool) -> float:
@@ -166,11 +168,12 @@ def main() -> None:
     parser.add_argument("what", choices=["chats", "proxy"])
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--chats", type=int, default=16)
+    parser.add_argument("--batch-sizes", type=int, nargs="+", default=[1, 32])
     parser.add_argument("--tokens", type=int, default=32, help="Most tokens per answer.")
     parser.add_argument("--requests", type=int, default=300, help="Requests to each side, for the proxy.")
     options = parser.parse_args()
     if options.what == "chats":
-        compare_batch_sizes(options.model, options.chats, options.tokens)
+        compare_batch_sizes(options.model, options.chats, options.tokens, options.batch_sizes)
     else:
         measure_proxy(options.requests)
 
