@@ -194,6 +194,7 @@ def read_splits(
         every_row=every_row,
         images=images,
         facts=config.facts,
+        recorded_hashes=manifest.data if manifest else None,
         revision=_find_reader_revision(manifest),
     )
     sets = read_sets(config.data, read_as=_recorded_read_as(manifest, config, "data"))

@@ -8,18 +8,19 @@ import os
 import sqlite3
 import threading
 from collections.abc import Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
-from preftune.data.retrieval.loading import show_progress
 from preftune.errors import UserError
 from preftune.home import cache_home
 from preftune.hub.huggingface import download_model
 from preftune.language import t
+from preftune.utils.console import progress_console
+from preftune.utils.progress import meter
 
 DEFAULT_EMBEDDING_MODEL = "ibm-granite/granite-embedding-107m-multilingual"
 EMBEDDING_MODEL_VARIABLE = "PREFTUNE_EMBEDDING_MODEL"
@@ -95,7 +96,8 @@ class Embedder:
             vectors = stored.read(texts)
             # Texts of similar length need little padding.
             missing = sorted(dict.fromkeys(text for text in texts if text not in vectors), key=len, reverse=True)
-            with show_progress(title, len(missing), _MIN_TEXTS_FOR_PROGRESS) as bar:
+            is_long = len(missing) >= _MIN_TEXTS_FOR_PROGRESS
+            with meter(progress_console(), title, len(missing)) if is_long else nullcontext() as bar:
                 for start in range(0, len(missing), _BATCH_SIZE):
                     batch = missing[start : start + _BATCH_SIZE]
                     computed = dict(zip(batch, self._encode(batch), strict=True))

@@ -8,8 +8,9 @@ import os
 import secrets
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, suppress
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import metadata
@@ -22,14 +23,14 @@ from preftune.home import cache_home
 from preftune.language import message_from_json, t
 from preftune.utils.console import progress_console
 from preftune.utils.durable import file_sha256
-from preftune.utils.progress import ProgressMeter, meter
+from preftune.utils.progress import meter
 
 PARSER_REVISION = 1
 """Part of the cache key. Raise it when a file gives different passages."""
 MAX_SECONDS_PER_FILE = 300
 _MAX_IN_PROCESS_BYTES = 100_000
 """Text and Markdown files up to this size are parsed in less time than a worker needs to start."""
-_MIN_FILES_FOR_PROGRESS = 20
+_SECONDS_BEFORE_PROGRESS = 10
 _failures: dict[Path, dict[str, Any]] = {}
 """Errors by cache file. They are not stored, because installing a package or freeing memory can fix them."""
 
@@ -46,12 +47,13 @@ class LoadedDocument:
 def load_documents(files: Sequence[Path]) -> list[LoadedDocument]:
     """Load each file from the cache, or parse it."""
     loaded = []
-    with (
-        closing(_Worker()) as worker,
-        show_progress(t("Reading documents"), len(files), _MIN_FILES_FOR_PROGRESS) as bar,
-    ):
+    start = time.monotonic()
+    with closing(_Worker()) as worker, ExitStack() as stack:
+        bar = None
         for file in files:
             loaded.append(_load_document(file, worker))
+            if bar is None and len(loaded) < len(files) and time.monotonic() - start > _SECONDS_BEFORE_PROGRESS:
+                bar = stack.enter_context(meter(progress_console(), "Reading documents", len(files)))
             if bar:
                 bar.at(len(loaded))
     return loaded
@@ -67,16 +69,6 @@ def evict_document(file: Path) -> None:
     """Remove a file's text from the cache. Call it before deleting or replacing the file."""
     with suppress(OSError):
         _get_cache_file(file).unlink()
-
-
-@contextmanager
-def show_progress(title: str, total: int, least: int) -> Iterator[ProgressMeter | None]:
-    """Open a progress meter if there are at least `least` items."""
-    if total < least:
-        yield None
-        return
-    with meter(progress_console(), title, total) as bar:
-        yield bar
 
 
 def _load_document(file: Path, worker: _Worker) -> LoadedDocument:

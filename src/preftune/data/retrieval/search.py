@@ -49,6 +49,9 @@ class HybridIndex:
 
     def scores(self, question: str, previous: str = "") -> np.ndarray:
         """Return each text's score from 0 to 1. `previous` is the question before, which a follow-up refers to."""
+        if self._embedder is None:
+            # A follow-up's own words match only by chance, so one query has both questions. The last counts twice.
+            return self._score_query(" ".join([question, previous, question]))
         alone, *in_conversation = map(self._score_query, build_queries(question, previous))
         if not in_conversation:
             return alone
