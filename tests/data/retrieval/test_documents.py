@@ -336,6 +336,11 @@ def test_limits_are_named(limit: str, file: str, says: str, monkeypatch: pytest.
         read_passages(SAMPLES / "coffee" / file)
 
 
+def test_a_ruled_table_with_narrow_cells() -> None:
+    text = "\n".join(map(str, read_passages(SAMPLES.parents[3] / "studies/companies/pizza/camping.pdf")))
+    assert "Prices per night:\nPitch: Tent; May: 12 €; July: 16 €" in text
+
+
 def test_a_pdf_with_too_many_pages_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("preftune.data.retrieval.pdf.MAX_PAGES", 2)
     pdf(tmp_path / "a.pdf", *[[(50, 700, 10, "Text")]] * 3)

@@ -25,7 +25,7 @@ from preftune.utils.console import progress_console
 from preftune.utils.durable import file_sha256
 from preftune.utils.progress import meter
 
-PARSER_REVISION = 1
+PARSER_REVISION = 2
 """Part of the cache key. Raise it when a file gives different passages."""
 MAX_SECONDS_PER_FILE = 300
 _MAX_IN_PROCESS_BYTES = 100_000

@@ -12,6 +12,7 @@ from typing import Any
 
 from preftune.data.retrieval.blocks import MAX_PAGES, Block, Cell, Heading, Paragraph, ParsedDocument, Table
 from preftune.data.retrieval.pdf_superscripts import SuperscriptRestorer
+from preftune.data.retrieval.pdf_tables import RuledTableFinder
 from preftune.errors import UserError
 from preftune.language import plural, t
 from preftune.utils.packages import import_package
@@ -30,14 +31,15 @@ def parse_pdf(path: Path) -> ParsedDocument:
     blocks: list[Block] = []
     seen_in_margins: set[str] = set()
     empty_pages = []
-    for page, superscripts in _iter_pages(path):
-        if not page.text.strip():
-            empty_pages.append(page.page_num)
-        body = [block for block in page.blocks or () if not _is_repeated_margin(block, page, seen_in_margins)]
-        converted = [block for source in body for block in _convert_block(source, page, superscripts)]
-        if blocks and converted and _join_across_pages(blocks[-1], converted[0]):
-            del converted[0]
-        blocks += converted
+    with closing(RuledTableFinder(path)) as tables:
+        for page, superscripts in _iter_pages(path):
+            if not page.text.strip():
+                empty_pages.append(page.page_num)
+            body = [block for block in tables.repair(page) if not _is_repeated_margin(block, page, seen_in_margins)]
+            converted = [block for source in body for block in _convert_block(source, page, superscripts)]
+            if blocks and converted and _join_across_pages(blocks[-1], converted[0]):
+                del converted[0]
+            blocks += converted
     for block in blocks:
         if isinstance(block, Table):
             _fill_row_headers(block)
@@ -53,6 +55,7 @@ def _iter_pages(path: Path) -> Iterator[tuple[Any, SuperscriptRestorer]]:
         max_pages=MAX_PAGES,
         extract_blocks=True,
         extract_links=False,
+        extract_vector_graphics=True,
         keep_headers_footers=True,  # it would drop them all, with the telephone number or "prices without tax"
     )
     try:
