@@ -13,6 +13,8 @@ from preftune.data import formats
 from preftune.data.records import Comparison, Example, Response
 from preftune.data.retrieval import open_retriever
 from preftune.errors import UserError
+from preftune.judges.groundedness import GroundednessJudge
+from preftune.judges.groundedness.reward import GroundedAnswerReward
 from preftune.judges.hallucination import (
     ClaimChecker,
     collect_trusted_texts,
@@ -20,6 +22,7 @@ from preftune.judges.hallucination import (
     summarize_hallucinations,
 )
 from preftune.judges.rules import bind_rule, invents
+from tests.judges.test_groundedness import StandIn
 
 QUESTION = "When can I return boots?"
 RIGHT = "You can return boots within 30 days."
@@ -46,6 +49,13 @@ def test_neither_abstaining_nor_copying_wins(folder: Path, reference: str | None
     record = build_record(folder, RIGHT, FALLBACK, OFF_TOPIC, "", f"{OFF_TOPIC} {INVENTED}", INVENTED)
     judge = bind_rule("grounded_answer", {}).judge
     assert judge([replace(record, reference_answer=reference)]) == [[1.0, 0.0, -0.25, -0.25, -0.75, -1.0]]
+
+
+def test_a_short_answer_counts_only_if_it_comes_from_a_line_about_the_question(folder: Path) -> None:
+    judge = GroundedAnswerReward()
+    judge._judge = GroundednessJudge(StandIn())  # like an NLI model, it overlooks the question in a hypothesis
+    judge._reranker = None
+    assert judge([build_record(folder, "Within 30 days.", "On Mondays.")]) == [[1.0, -0.25]]
 
 
 def test_abstaining_wins_where_there_is_no_answer(folder: Path) -> None:

@@ -17,7 +17,7 @@ from preftune.judges.answers import is_correct_answer
 from preftune.judges.groundedness import find_context_passages
 from preftune.judges.groundedness.claims import is_abstention, split_sentences
 from preftune.judges.groundedness.entailment import CrossEncoder, detect_languages
-from preftune.judges.groundedness.evidence import find_stems
+from preftune.judges.groundedness.evidence import Evidence, find_stems
 from preftune.judges.groundedness.judge import GroundednessQuery, GroundednessVerdict, open_groundedness_judge
 from preftune.judges.hallucination import collect_trusted_texts, print_notices
 from preftune.language import t
@@ -125,8 +125,11 @@ class GroundedAnswerReward(GroundednessReward):
             reference_stems = find_stems(reference)
             contains_reference = bool(reference_stems) and reference_stems <= find_stems(answer)
             return float(contains_reference or is_correct_answer(answer, reference, query.question))
-        if not verdict.notice and any(claim.includes_question for claim in verdict.claims):
-            return 1.0  # the passages entail it as the answer to this question
+        if any(claim.includes_question for claim in verdict.claims):
+            # "$27" or "Yes" alone shows no topic, so the line that it comes from is scored with it.
+            evidence = Evidence(query.passages)
+            lines = evidence.select_lines(answer if find_stems(answer) else query.question, "")
+            answer = f"{answer} {evidence.format_premise(lines[:1])}"
         is_english = (detect_languages(f"{query.question} {answer}") or set()) <= {"en"}
         if not verdict.notice and is_english and self._reranker is not None:
             return float(self._reranker.compute_logits([(query.question, answer)]).sigmoid())
