@@ -92,7 +92,7 @@ def test_with_documents_the_upstream_gets_passages_and_its_answer_is_checked(
 ) -> None:
     (tmp_path / "shop.md").write_text("You can return boots within 30 days.")
     parts = [{"type": "text", "text": "Can I return boots?"}]
-    with open_proxy(upstream_url, facts=Retriever(tmp_path)) as api:
+    with open_proxy(upstream_url, facts=Retriever(tmp_path / "shop.md")) as api:
         kept = api.post(CHAT, json=chat("say You can return boots within 30 days.")).json()
         replaced = parse_events(api.post(CHAT, json=chat("say You can return boots within 45 days.", stream=True)).text)
         upstream.requests.clear()

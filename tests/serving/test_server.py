@@ -113,7 +113,7 @@ def test_with_facts_it_says_what_they_say_and_names_the_document(tmp_path: Path)
         "second try": Scripted("Yes, within 45 days.", right),
         "wrong": Scripted('{"days": 45}', "Yes, within 45 days.", "Yes, within 60 days."),
     }
-    facts = Retriever(tmp_path)
+    facts = Retriever(tmp_path / "shop.md")
     api = TestClient(create_api(served, facts=facts), base_url="http://127.0.0.1")  # type: ignore[arg-type]
     asked = {"messages": [{"role": "user", "content": "Can I return boots?"}]}
     told = [ask(api, **asked, model=name) for name in served]
