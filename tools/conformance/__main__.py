@@ -22,7 +22,8 @@ import torch
 import transformers
 
 from preftune.home import cache_home
-from tools.conformance.build import ARCHITECTURES, READS_IMAGES, build_model
+from preftune.models.load import locate_model, read_config
+from tools.conformance.build import ARCHITECTURES, READS_IMAGES, build_model, save_images
 from tools.conformance.checks import check_model
 from tools.conformance.isolation import run_isolated
 from tools.conformance.results import Result, count_outcomes, read_json
@@ -45,6 +46,15 @@ def sweep_architecture(model_type: str, models: Path, results: Path, *, again: b
     return Result(model_type, built, run_isolated(partial(check_model, folder, images=has_processor), file))
 
 
+def check_checkpoint(name: str) -> Result:
+    """Run the checks on a real model, from a folder or the Hub."""
+    source = locate_model(name)
+    with tempfile.TemporaryDirectory() as scratch:
+        (Path(scratch) / "model").symlink_to(Path(source.whole).resolve())
+        save_images(Path(scratch))
+        return Result(name, {}, check_model(Path(scratch), images=read_config(source).model_type in READS_IMAGES))
+
+
 def _warm_up() -> None:
     """Run one architecture in this process, so that the forks don't repeat the imports that happen on first use."""
     torch.set_num_threads(1)  # OpenMP's threads don't survive a fork
@@ -60,6 +70,7 @@ def _warm_up() -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model_types", nargs="*", help="check only these, whether or not they have a saved result")
+    parser.add_argument("--checkpoint", help="check this real model, a folder or Hub id, instead of tiny ones")
     parser.add_argument("--folder", type=Path, default=cache_home() / "conformance" / transformers.__version__)
     parser.add_argument("--label", default="current", help="name of the results, to compare versions of Preftune")
     parser.add_argument("--again", action="store_true", help="ignore saved results")
@@ -72,6 +83,10 @@ def main() -> int:
     if options.page and options.model_types:
         parser.error("the page needs all architectures")
 
+    if options.checkpoint:
+        result = check_checkpoint(options.checkpoint)
+        print(f"{options.checkpoint}: {result.outcome}", *result.problems, sep="\n    ")
+        return int(not result.outcome.startswith("works"))
     _warm_up()
     folders = (options.folder / "models", options.folder / options.label)
     again = options.again or bool(options.model_types)

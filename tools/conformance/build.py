@@ -190,10 +190,15 @@ def _set_token_ids(config: Any, processor: Any) -> None:
             setattr(config, name, token_id)
 
 
-def _save_processor(processor: Any, model: Any, folder: Path) -> None:
-    """Save the processor and two images. Raises an exception if plain transformers cannot read an image with it."""
+def save_images(folder: Path) -> None:
+    """Write a red and a blue image of different sizes."""
     for colour, size in (("red", (64, 64)), ("blue", (96, 64))):
         Image.new("RGB", size, colour).save(folder / f"{colour}.png")
+
+
+def _save_processor(processor: Any, model: Any, folder: Path) -> None:
+    """Save the processor and two images. Raises an exception if plain transformers cannot read an image with it."""
+    save_images(folder)
     question = {"role": "user", "content": [{"type": "image"}, {"type": "text", "text": QUESTION}]}
     turns = [question, {"role": "assistant", "content": ANSWER}]
     text = processor.tokenizer.apply_chat_template(turns, tokenize=False)

@@ -28,7 +28,7 @@ from preftune.models.open import open_policy
 from preftune.models.save import save_model
 from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams
-from tools.conformance.build import ANSWER, QUESTION, describe_error
+from tools.conformance.build import ANSWER, QUESTION, READS_IMAGES, describe_error
 from tools.conformance.configs import WINDOW
 
 LOGPROB_TOLERANCE = 1e-3
@@ -170,10 +170,20 @@ class _Subject:
 
     def check_tokens(self) -> None:
         record = self._encode(Example((Message("user", QUESTION),), (Response(ANSWER),)))
-        turns = [{"role": "user", "content": QUESTION}, {"role": "assistant", "content": ANSWER}]
-        expected = self.tokenizer.tokenizer.apply_chat_template(turns, return_dict=True)["input_ids"]
+        expected = self.tokenizer.tokenizer(self._render(image=False), add_special_tokens=False).input_ids
         if [*record.prompt, *record.responses[0]] != expected:
             raise MismatchError("the tokens are not those of the chat template")
+
+    def _render(self, *, image: bool) -> str:
+        """Render the conversation with transformers alone, up to the token that ends the answer."""
+        tokenizer = self.tokenizer.tokenizer
+        question: Any = QUESTION
+        answer: Any = ANSWER
+        if self.plain.config.model_type in READS_IMAGES:
+            question = [{"type": "image"}] * image + [{"type": "text", "text": QUESTION}]
+            answer = [{"type": "text", "text": ANSWER}]
+        turns = [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
+        return str(tokenizer.apply_chat_template(turns, tokenize=False)).rstrip()
 
     def _encode(self, example: Example) -> TokenizedRecord:
         record = self.tokenizer.encode(example, None)
@@ -236,10 +246,7 @@ class _Subject:
     def _compute_plain_image_logprobs(self, file: str, response_length: int) -> Tensor:
         assert self.tokenizer.images is not None
         processor = self.tokenizer.images.processor
-        question = {"role": "user", "content": [{"type": "image"}, {"type": "text", "text": QUESTION}]}
-        turns = [question, {"role": "assistant", "content": ANSWER}]
-        text = processor.tokenizer.apply_chat_template(turns, tokenize=False)
-        inputs = processor(text=[text], images=[[Image.open(file)]], return_tensors="pt")
+        inputs = processor(text=[self._render(image=True)], images=[[Image.open(file)]], return_tensors="pt")
         return compute_row_logprobs(self.plain, dict(inputs), inputs["input_ids"].shape[1] - response_length)
 
     def check_saving(self) -> None:
