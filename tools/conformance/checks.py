@@ -256,6 +256,7 @@ class _Subject:
     @torch.no_grad()
     def _save_and_compare(self, policy: Any, saved: Path) -> Tensor:
         """Save the policy, compare the files with those it started from, and return its log-probabilities."""
+        policy.hf.preftune_dtype = torch.float32  # rounding to the bf16 of a real checkpoint would hide a fault
         save_model(policy, self.tokenizer, saved)
         before, after = _read_tensor_shapes(self.start), _read_tensor_shapes(saved)
         if before != after:

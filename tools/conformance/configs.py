@@ -36,7 +36,8 @@ _LIMITS = {
     r"(\w*_)?(d_state|state_size)|(mamba_)?chunk_size|linear_(key|value)_head_dim": 16,
     r"sliding_window(_size)?|attention_chunk_size|(attention_)?window_size|index_topk|keep_window_size": WINDOW,
     r"(\w+_)?(num|n)_\w*heads?|\w+_attention_heads": HEADS,
-    r"encoder_layers|\w+_(num_)?(hidden_layers|depth)|num_global_layers": 1,
+    r"encoder_layers": 2,
+    r"\w+_(num_)?(hidden_layers|depth)|num_global_layers": 1,
     r"num_kv_shared_layers": 0,
 }
 """The largest value of each integer setting whose name matches."""

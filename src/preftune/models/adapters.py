@@ -154,6 +154,7 @@ def _merge_with_peft(model: Any, folder: Path) -> Any:
             )
             raise UserError(what, where=str(folder), fix="Check `base_model_name_or_path` in its adapter_config.json.")
         untie_adapted_embeddings(adapted.get_base_model())
+        require_untied_targets(adapted.get_base_model(), str(folder))
         return adapted.merge_and_unload().requires_grad_(True)  # peft had frozen it
     except UserError:
         raise
@@ -173,6 +174,24 @@ def _disable_unsaved_experts(adapted: Any, saved: set[str]) -> set[str]:
             torch.nn.init.zeros_(layer.lora_B["default"].weight)
             names |= {f"{name}.lora_A.weight", f"{name}.lora_B.weight"}
     return names
+
+
+def find_tied_linear_layers(model: Any) -> set[str]:
+    """Return the names of the linear layers that share their weight with another one, as in Zamba."""
+    names_by_weight: dict[int, list[str]] = {}
+    for name, layer in model.named_modules():
+        if isinstance(layer, torch.nn.Linear):
+            names_by_weight.setdefault(id(layer.weight), []).append(name)
+    return {name for names in names_by_weight.values() if len(names) > 1 for name in names}
+
+
+def require_untied_targets(model: Any, where: str) -> None:
+    """Raise UserError if layers with a shared weight have adapters: their updates cannot all be merged into it."""
+    adapted = sorted(name for name in find_tied_linear_layers(model) if name.endswith(".base_layer"))
+    if adapted:
+        name = adapted[0].removesuffix(".base_layer")
+        what = t("{name} shares its weight with other layers, so an adapter on it cannot be merged", name)
+        raise UserError(what, where=where, fix="Adapt other layers, or train all weights.")
 
 
 def untie_adapted_embeddings(model: Any) -> None:

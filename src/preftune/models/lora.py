@@ -20,7 +20,13 @@ from torch import Tensor, nn
 from preftune.errors import UserError
 from preftune.home import cache_home
 from preftune.language import t
-from preftune.models.adapters import BASE_MODEL_FOLDER, is_adapter, untie_adapted_embeddings
+from preftune.models.adapters import (
+    BASE_MODEL_FOLDER,
+    find_tied_linear_layers,
+    is_adapter,
+    require_untied_targets,
+    untie_adapted_embeddings,
+)
 from preftune.models.fused import scaled_sum
 from preftune.models.load import find_score_head
 from preftune.models.vision import find_non_text_modules
@@ -148,9 +154,9 @@ class LoraAdapter:
             options["exclude_modules"] = [find_score_head(model)[0]]
         config = peft.LoraConfig(**options)
         has_full_names = self._exclude_experts(model, config, targets)
-        if targets == "all-linear" and model.config.model_type in _MAMBA_TYPES:
-            names = _match_linear_layers(model, "all-linear")
-            config.target_modules = {name for name in names if not name.endswith(".out_proj")}
+        unfit = _find_unfit_layers(model)
+        if targets == "all-linear" and unfit:
+            config.target_modules = _match_linear_layers(model, "all-linear") - unfit
             has_full_names = True
         try:
             with warnings.catch_warnings(action="ignore"):  # peft still uses deprecated names of transformers
@@ -167,6 +173,7 @@ class LoraAdapter:
         if has_full_names:  # peft shortens the names to their last parts, which would match the experts on loading
             self.peft.peft_config["default"].target_modules = set(_find_lora_layers(model))
         untie_adapted_embeddings(model)
+        require_untied_targets(model, "lora.targets")
         self.layers = list(_find_lora_layers(model).values())
         for layer in self.layers:
             layer.forward = partial(_forward, layer)
@@ -249,6 +256,14 @@ class LoraAdapter:
         save_file({**load_file(weights_file), **tensors}, weights_file, metadata={"format": "pt"})
         classifier_config = {**json.loads(config_file.read_text()), "task_type": "SEQ_CLS", "modules_to_save": [name]}
         config_file.write_text(json.dumps(classifier_config, indent=2))
+
+
+def _find_unfit_layers(model: Any) -> set[str]:
+    """Return the names of the linear layers that "all-linear" must leave out."""
+    unfit = find_tied_linear_layers(model)
+    if model.config.model_type in _MAMBA_TYPES:
+        unfit |= {name for name, _ in model.named_modules() if name.endswith(".out_proj")}
+    return unfit
 
 
 def _match_linear_layers(model: Any, pattern: str) -> set[str]:

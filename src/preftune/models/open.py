@@ -58,7 +58,9 @@ def open_policy(
     UserError for a model that cannot be used.
     """
     frozen_in = compute if frozen or lora is not None else None
-    policy = LanguageModel(load_causal_lm(_to_model_source(model), frozen_in=frozen_in), compute=compute)
+    inner = load_causal_lm(_to_model_source(model), frozen_in=frozen_in)
+    with _refusing_unknown_architectures(inner):
+        policy = LanguageModel(inner, compute=compute)
     if frozen:
         freeze_model(policy.hf, compute)
     _prepare_model(policy, device, lora, recompute_activations)
@@ -112,7 +114,8 @@ def open_reward_model(
         if output is not None and output.weight is not inner.get_input_embeddings().weight and not language_head:
             output.requires_grad_(False)  # the loss does not use it
         scoring = scoring or Scoring()
-        reward = RewardModel(inner, heads=scoring.heads, scoring=scoring, compute=compute)
+        with _refusing_unknown_architectures(inner):
+            reward = RewardModel(inner, heads=scoring.heads, scoring=scoring, compute=compute)
         if new_head == "zero":
             nn.init.zeros_(reward.head.weight)
         if type(inner.config) not in MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
@@ -169,7 +172,7 @@ def _prepare_model(
         freeze_model(model.hf, compute, head)
     model.to(device)
     set_dequantisation_dtype(model, model.backbone.compute)
-    with _refusing_unknown_architectures(model):
+    with _refusing_unknown_architectures(model.hf):
         _require_causal(model)
         disable_training_noise(model.hf, partial(_compute_probe_states, model))
     use_memory_efficient_layers(model.backbone.hf)
@@ -177,7 +180,7 @@ def _prepare_model(
     if notice:
         model.backbone.notices.append(notice)
     trainable = lora is not None or any(parameter.requires_grad for parameter in model.parameters())
-    with _refusing_unknown_architectures(model):
+    with _refusing_unknown_architectures(model.hf):
         notice = choose_layout(model, backward=trainable and model.backbone.device.type != "cpu")
     if notice:
         model.backbone.notices.append(notice)
@@ -188,7 +191,7 @@ def _prepare_model(
 
 
 @contextlib.contextmanager
-def _refusing_unknown_architectures(model: LanguageModel | RewardModel) -> Iterator[None]:
+def _refusing_unknown_architectures(model: Any) -> Iterator[None]:
     """Convert whatever an architecture raises on a probe text to a UserError. Lack of memory is not its fault."""
     try:
         yield
@@ -196,8 +199,8 @@ def _refusing_unknown_architectures(model: LanguageModel | RewardModel) -> Itera
         raise
     except Exception as error:
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:160]}"
-        what = t("{kind} cannot be run as a language model on text ({reason})", type(model.hf).__name__, reason)
-        raise UserError(what, where=model.hf.name_or_path, fix="Use one of the supported models.") from error
+        what = t("{kind} cannot be run as a language model on text ({reason})", type(model).__name__, reason)
+        raise UserError(what, where=model.name_or_path, fix="Use one of the supported models.") from error
 
 
 def _add_adapter(model: LanguageModel | RewardModel, lora: LoraConfig | None) -> None:

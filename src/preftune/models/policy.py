@@ -17,6 +17,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
+from transformers import PreTrainedModel
 
 from preftune.data.packing.batch import Batch, PackedLayout
 from preftune.data.packing.images import BatchImages
@@ -54,6 +55,8 @@ class Backbone(nn.Module):
         self.compute = compute
         self._takes = frozenset(inspect.signature(self.decoder.forward).parameters)
         self._takes_positions = "position_ids" in self._takes
+        submodels = [part for part in model.modules() if isinstance(part, PreTrainedModel)]
+        self._eager_parts = {type(part.config) for part in submodels if not part._supports_sdpa}
         self.max_positions = get_max_positions(model)
         self.same_rope_up_to = get_static_rope_length(model)
         self.is_hybrid = enable_hybrid_packing(model)
@@ -69,8 +72,11 @@ class Backbone(nn.Module):
         selected = PACKED if packed else default
         parts = {}
         for name in self.hf.config.sub_configs:
-            is_text = getattr(self.hf.config, name) is config  # a vision encoder does not read the packed row
-            parts[name] = selected if is_text else default
+            part = getattr(self.hf.config, name)
+            if part is config:
+                parts[name] = selected
+            else:  # a vision encoder does not read the packed row
+                parts[name] = "eager" if type(part) in self._eager_parts else default
         if parts:
             self.hf.set_attn_implementation({"": selected, **parts})
         elif self.hf.config._attn_implementation != selected:
