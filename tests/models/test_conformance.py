@@ -44,8 +44,15 @@ def test_a_most_used_family_passes_every_check(model_type: str, tmp_path: Path) 
 @pytest.mark.long
 @pytest.mark.parametrize(
     "model_type",
-    ["deepseek_v32", "phimoe", "mamba", "llama4"],
-    ids=["sparse attention", "a router that samples", "layers that peft refuses", "a nested language model"],
+    ["deepseek_v32", "phimoe", "mamba", "llama4", "rwkv", "deepseek_ocr2"],
+    ids=[
+        "sparse attention",
+        "a router that samples",
+        "layers that peft refuses",
+        "a nested language model",
+        "a wrong cache",
+        "peft renames tensors",
+    ],
 )
 def test_an_unusual_architecture_passes_every_check_that_has_a_reference(model_type: str, tmp_path: Path) -> None:
     build_model(model_type, tmp_path)

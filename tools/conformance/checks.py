@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import tempfile
 import traceback
@@ -48,11 +47,12 @@ class NoReferenceError(Exception):
 def _make_records() -> list[TokenizedRecord]:
     """Create a record that is longer than any attention window, and a short one with the same first tokens."""
     rng = np.random.default_rng(0)
-    shared = rng.integers(10, 250, 3)
+    tokens = iter(rng.permutation(np.arange(10, 250)))  # equal tokens would tie in top-k attention
+    shared = np.fromiter(tokens, np.int64, 3)
     records = []
     for prompt_length, response_lengths in ((WINDOW + 4, (6, 3)), (4, (5,))):
-        prompt = np.concatenate([shared, rng.integers(10, 250, prompt_length)])
-        responses = tuple(rng.integers(10, 250, length) for length in response_lengths)
+        prompt = np.concatenate([shared, np.fromiter(tokens, np.int64, prompt_length)])
+        responses = tuple(np.fromiter(tokens, np.int64, length) for length in response_lengths)
         n = len(responses)
         records.append(TokenizedRecord("r", "", prompt, responses, (True,) * n, np.zeros(n), np.zeros((n, n))))
     return records
@@ -278,11 +278,23 @@ class _Subject:
         if (after - before).abs().max() < 3 * LOGPROB_TOLERANCE:
             raise MismatchError("training the adapter changes nothing")
         try:
-            adapted = peft.PeftModel.from_pretrained(copy.deepcopy(self.plain), self.scratch / "lora" / "adapter")
+            adapted = peft.PeftModel.from_pretrained(load_plain(self.start), self.scratch / "lora" / "adapter")
         except Exception as error:
             raise MismatchError(f"peft cannot load our adapter: {describe_error(error)}") from error
-        with torch.no_grad():
+        try:
             _require_close(compute_plain_logprobs(adapted, self.short), after, "our adapter in peft")
+        except MismatchError:
+            self._require_peft_round_trip()
+            raise
+
+    def _require_peft_round_trip(self) -> None:
+        """Raise NoReferenceError if peft cannot reload an adapter that it made itself."""
+        config = peft.LoraConfig(r=2, target_modules="all-linear", init_lora_weights=False)
+        own = peft.get_peft_model(load_plain(self.start), config)
+        own.save_pretrained(self.scratch / "own", save_embedding_layers=False)
+        reloaded = peft.PeftModel.from_pretrained(load_plain(self.start), self.scratch / "own")
+        if not torch.allclose(*(compute_plain_logprobs(model, self.short) for model in (own, reloaded)), atol=1e-3):
+            raise NoReferenceError("peft cannot reload its own adapters of this architecture")
 
     def check_peft_adapter(self) -> None:
         try:

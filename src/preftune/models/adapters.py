@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import json
 import warnings
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -143,7 +144,8 @@ def _merge_with_peft(model: Any, folder: Path) -> Any:
                 where=str(folder),
             )
         saved = set(read_tensor_shapes(folder / ADAPTER_WEIGHTS_FILE))
-        expected = set(peft.get_peft_model_state_dict(adapted, save_embedding_layers=False))
+        tensors = peft.get_peft_model_state_dict(adapted, save_embedding_layers=False)
+        expected = set(tensors)
         unexpected = saved - expected - set(adapted.state_dict())
         mismatched = sorted(unexpected) + sorted(expected - saved - _disable_unsaved_experts(adapted, saved))
         if mismatched:
@@ -153,6 +155,7 @@ def _merge_with_peft(model: Any, folder: Path) -> Any:
                 mismatched[0],
             )
             raise UserError(what, where=str(folder), fix="Check `base_model_name_or_path` in its adapter_config.json.")
+        _load_by_name(tensors, folder / ADAPTER_WEIGHTS_FILE)
         untie_adapted_embeddings(adapted.get_base_model())
         require_untied_targets(adapted.get_base_model(), str(folder))
         return adapted.merge_and_unload().requires_grad_(True)  # peft had frozen it
@@ -161,6 +164,18 @@ def _merge_with_peft(model: Any, folder: Path) -> Any:
     except Exception as error:
         text = " ".join(str(error).split())[:200]
         raise UserError(t("the adapter does not fit its base model: {error}", text), where=str(folder)) from error
+
+
+@torch.no_grad()
+def _load_by_name(tensors: Mapping[str, torch.Tensor], file: Path) -> None:
+    """Copy the file's LoRA matrices into the tensors of the same name.
+
+    For some architectures, such as DeepSeek-OCR 2, peft renames them while loading and then skips them with a warning.
+    """
+    with safe_open(file, framework="pt") as saved:
+        for name in tensors.keys() & set(saved.keys()):
+            if name.endswith((".lora_A.weight", ".lora_B.weight")):
+                tensors[name].copy_(saved.get_tensor(name))
 
 
 def _disable_unsaved_experts(adapted: Any, saved: set[str]) -> set[str]:

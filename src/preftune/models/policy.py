@@ -42,6 +42,8 @@ class Backbone(nn.Module):
 
     is_hybrid = False
     """Whether it has recurrent or convolution layers, whose state a KV cache does not hold."""
+    cache_works: bool | None = None
+    """Whether the cache of transformers' `generate` is right for this model; None until it is checked."""
     routers: Routers | None = None
     """Set while the routers of a mixture-of-experts model are observed."""
     adapter: LoraAdapter | None = None
@@ -344,6 +346,9 @@ def _apply_language_head(
     return tuple(group.whole(values, len(batch.targets)) for values in results)
 
 
+_SOFTCAP_SETTINGS = ("final_logit_softcapping", "logits_soft_cap", "output_logit_soft_cap")
+
+
 def get_language_head(backbone: Backbone) -> tuple[Tensor, dict[str, Any]]:
     """Return the language head's [V, D] weight, and its options: bias, scale, soft cap and compute dtype."""
     config = backbone.hf.config.get_text_config()
@@ -352,7 +357,7 @@ def get_language_head(backbone: Backbone) -> tuple[Tensor, dict[str, Any]]:
     if scale is None:
         divisor = getattr(config, "logits_scaling", None)
         scale = 1.0 / divisor if divisor else 1.0
-    softcap = getattr(config, "final_logit_softcapping", None)
+    softcap = next(filter(None, (getattr(config, name, None) for name in _SOFTCAP_SETTINGS)), None)
     return get_weight_with_adapter(head), {
         "bias": getattr(head, "bias", None),
         "scale": scale,

@@ -31,6 +31,7 @@ from preftune.models.policy import LanguageModel, get_language_head
 from preftune.models.positions import use_rope_for_length
 from preftune.models.vision import verify_image_packing
 from preftune.sampling.custom_logits import CustomLogitsProcessor, load_logits_processor
+from preftune.sampling.generate_cache import can_generate_with_cache
 from preftune.sampling.kv_cache import DecodePlan, KVCache, LayerKVStore, PrefillPlan
 from preftune.sampling.samples import PromptIds, ResponseRequest, RunningSequence, Sample, resolve_response_indices
 from preftune.sampling.sampling import SamplingParams, find_stop_string, make_seeded_uniforms, sample_tokens
@@ -510,12 +511,13 @@ def _generate_batch(
     model.generation_config = GenerationConfig()  # the model's defaults could change what is sampled
     try:
         with backbone.unpacked(), backbone.precision():
+            use_cache = can_generate_with_cache(backbone)
             model.generate(
                 ids,
                 **image_inputs,
                 attention_mask=torch.ones_like(ids),
                 generation_config=GenerationConfig(
-                    max_new_tokens=len(rows[0].uniform), do_sample=False, pad_token_id=0
+                    max_new_tokens=len(rows[0].uniform), do_sample=False, pad_token_id=0, use_cache=use_cache
                 ),
                 logits_processor=[_SamplingProcessor(engine, rows, sampling)],
                 stopping_criteria=[_AllFinished(rows, should_stop)],
