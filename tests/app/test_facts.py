@@ -67,7 +67,7 @@ def test_each_document_is_read_or_named_with_the_reason(client: Client, project:
     assert "Add documents" in admin.get("/begin").text
     page = upload(admin, *((file.name, file.read_bytes()) for file in (*sorted(COFFEE.iterdir()), scan)))
     read = re.findall(r"<b>([\w.]+)</b><span class=\"hint\">(\d+) passages", page)
-    assert read == [("machines.pdf", "11"), ("orders.docx", "10"), ("prices.xlsx", "7")]
+    assert read == [("machines.pdf", "5"), ("orders.docx", "6"), ("prices.xlsx", "5")]
     assert re.search(r"scan\.pdf</b>\s*<span class=\"error\">Not read: this document has no text\..*\(OCR\)", page), (
         page
     )

@@ -74,3 +74,14 @@ def test_users_are_never_sent_to_a_deleted_model(admin: TestClient, engine: Engi
     admin.post("/runs/delete", data={"run": "mine"})
     assert admin.post("/live/rollback", data={"model": 2}).status_code == 400
     assert live_name(engine) == "round-1"
+
+
+@pytest.mark.parametrize(("done", "said"), [(2, "Step 2 of 8"), (8, "The new model is being tested")])
+def test_a_running_round_shows_its_progress(
+    admin: TestClient, runs: Path, monkeypatch: pytest.MonkeyPatch, done: int, said: str
+) -> None:
+    finished_job(runs / "next-round", "Next round", [["feedback"]], {"page": "/live"})
+    monkeypatch.setattr(background, "is_locked", lambda file: file.parent.name == "next-round")
+    monkeypatch.setattr(background.BackgroundJob, "progress", background.JobProgress("steps", done, 8, None))
+    page = admin.get("/live").text
+    assert said in page and "/live/round/stop" in page and "Start the next round" not in page
