@@ -160,7 +160,9 @@ def test_what_cannot_be_told_is_said_with_the_number_that_is_missing(
     assert "It is too early to tell." in page and "About 155 more questions would be needed." in page
 
 
-@pytest.mark.parametrize(("wins", "verdict"), [(39, "It is too early to tell."), (42, "People prefer the new answers.")])
+@pytest.mark.parametrize(
+    ("wins", "verdict"), [(39, "It is too early to tell."), (42, "People prefer the new answers.")]
+)
 def test_all_pages_give_the_same_answer(wins: int, verdict: str, client: Client, engine: Engine, runs: Path) -> None:
     """The one that `preftune compare` gives for as many wins of 60."""
     made(runs, lambda n: f"new answer {n}", 60)
