@@ -76,7 +76,8 @@ def test_each_document_is_read_or_named_with_the_reason(client: Client, project:
     )
     assert "your 3 documents" in admin.get("/begin").text
     asked = admin.get("/facts", params={"q": "How long is the warranty of a grinder?"}).text
-    assert "machines.pdf · Warranty" in asked and "three years" in asked and "Travel press" not in asked
+    assert "machines.pdf · Your machine and our workshop &gt; Warranty and repairs" in asked
+    assert "three years" in asked and "Travel press" not in asked
 
 
 def test_a_corrected_price_is_told_at_the_next_question(client: Client) -> None:
