@@ -64,7 +64,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("data", type=Path)
     parser.add_argument("--splits", nargs="+", default=["train", "valid"])
-    parser.add_argument("--models", nargs="+", default=[DEFAULT_EMBEDDING_MODEL])
+    parser.add_argument("--models", nargs="*", default=[DEFAULT_EMBEDDING_MODEL])
     arguments = parser.parse_args()
     rows = [row for split in arguments.splits for row in read_rows(arguments.data / f"questions_{split}.jsonl.gz")]
     conditions = build_conditions([row["question"] for row in rows])

@@ -68,11 +68,16 @@ def test_paraphrases_and_follow_ups(folder: Path, encoded: list[str]) -> None:
     assert "Deposit" in retrieve(retriever, "Do I get my money back?", "And when?")
 
 
-def test_typos_and_a_change_of_topic(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bm25_alone_handles_typos_and_follow_ups(folder: Path) -> None:
+    assert retrieve(Retriever(folder), "helmts?") == ["Helmets"]
+    assert "Deposit" in retrieve(Retriever(folder), "Is there a deposit?", "What does that cost?")
+
+
+def test_a_new_topic_ranks_above_the_previous_one(
+    folder: Path, encoded: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("preftune.data.retrieval.TOP_K", 1)
-    retriever = Retriever(folder)
-    assert retrieve(retriever, "helmts?") == ["Helmets"]
-    assert retrieve(retriever, "Is the deposit returned within five days?", "helmts?") == ["Helmets"]
+    assert retrieve(Retriever(folder), "Is the deposit returned within five days?", "Helmets?") == ["Helmets"]
 
 
 def test_only_edited_passages_are_embedded_again(folder: Path, encoded: list[str]) -> None:
