@@ -65,6 +65,7 @@ OVERRIDES: dict[str, dict[str, Any]] = {
         "num_hidden_layers": 2,
         "layer_types": ["sliding_attention", "indexed_attention"],
         "index_layers": [1],
+        "index_num_local_tokens": 16,  # fewer than index_topk, as in the real model
         "num_attention_heads": 12,
         "kv_source_layers": [0, 1],
         "mlp_only_layers": [0],

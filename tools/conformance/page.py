@@ -71,7 +71,11 @@ _REASONS = {
     "encoder-decoder model": "encoder-decoder model",
     "both directions|reads later tokens": "reads text in both directions",
     "output head is not supported": "its output head is not supported",
-    "cannot be run as a language model": "needs inputs other than text, or has no separate decoder",
+    "cannot be run as a language model": "does not run on plain text in training mode",
+    "could not be loaded|the files have no": "the auto classes of transformers cannot load it",
+    "peft cannot reload": "plain peft skips parts of any adapter, even its own: use the merged model",
+    "peft cannot adapt": "adapters from peft are untested (its `all-linear` fails)",
+    "shares its weight": "adapters on its shared layers are refused",
     "requires the timm library": "needs timm",
 }
 """A short reason for each kind of message, so that architectures can be grouped."""
@@ -106,9 +110,9 @@ def _describe_working(result: Result) -> list[str]:
     limits = []
     for name, verdict in result.checks.items():
         if name != "images" and verdict != "ok":
-            limits.append(f"{name} {verdict.partition(':')[0]}")
+            limits.append(_shorten_reason(verdict, f"{name} {verdict}"))
     rows = "packed" if result.outcome == "works" else "padded"
-    return [f"`{result.model_type}`", rows, _describe_images(result), ", ".join(limits)]
+    return [f"`{result.model_type}`", rows, _describe_images(result), "; ".join(limits)]
 
 
 def _describe_images(result: Result) -> str:
@@ -120,11 +124,14 @@ def _describe_images(result: Result) -> str:
     return "untested; needs torchvision" if "Torchvision" in result.built["images"] else verdict
 
 
+def _shorten_reason(message: str, default: str) -> str:
+    return next((reason for pattern, reason in _REASONS.items() if re.search(pattern, message)), default)
+
+
 def _format_by_reason(results: Sequence[Result], outcome: str, default: str) -> str:
     by_reason: dict[str, list[str]] = {}
     for result in results:
         if result.outcome == outcome:
             message = result.problems[0].removeprefix("open: refused: ")
-            matching = (reason for pattern, reason in _REASONS.items() if re.search(pattern, message))
-            by_reason.setdefault(next(matching, default or message), []).append(f"`{result.model_type}`")
+            by_reason.setdefault(_shorten_reason(message, default or message), []).append(f"`{result.model_type}`")
     return _format_table(("reason", "types"), [(reason, ", ".join(types)) for reason, types in by_reason.items()])

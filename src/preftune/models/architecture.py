@@ -13,9 +13,23 @@ from transformers import (
     PreTrainedConfig,
 )
 
+from preftune.errors import UserError
+from preftune.language import t
+
 _DROPOUT_SETTING = re.compile("dropout|pdrop|layerdrop|drop_path")
 _DEQUANTIZED_METHODS = ("mxfp4", "fp8")
 """Formats of published weights that have no backward pass, and that transformers can dequantize while loading."""
+
+
+_NONCONFORMING_TYPES = ("kolibri1_1",)
+"""Architectures that fail the conformance sweep on records longer than the probes at opening, for an unknown reason."""
+
+
+def require_conforming_architecture(config: Any, where: str) -> None:
+    """Raise UserError for an architecture that is known to give wrong results."""
+    if config.model_type in _NONCONFORMING_TYPES:
+        what = t("{type} is not supported: on long texts its results differ from transformers'", config.model_type)
+        raise UserError(what, where=where, fix="Use one of the supported models.")
 
 
 def get_language_model_class(config: Any) -> Any:

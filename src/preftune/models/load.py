@@ -46,7 +46,12 @@ from preftune.language import t
 from preftune.models import adapters, gguf
 from preftune.models.architecture import disable_dropout as disable_dropout
 from preftune.models.architecture import get_language_model_class as get_language_model_class
-from preftune.models.architecture import get_text_only_config, has_text_only_class, request_dequantization
+from preftune.models.architecture import (
+    get_text_only_config,
+    has_text_only_class,
+    request_dequantization,
+    require_conforming_architecture,
+)
 from preftune.models.attention import PACKED_ATTENTION_NAME as PACKED
 from preftune.models.rounding import get_saved_dtype
 from preftune.models.scoring import Scoring, read_scoring, set_score_label
@@ -423,6 +428,7 @@ def load_causal_lm(
         if _is_classifier(config):
             fix = "Use the language model that it was trained from."
             raise UserError("this is a reward model, and a language model is needed", where=source.name, fix=fix)
+    require_conforming_architecture(config, source.name)
     _require_decoder(source)
     _ = source.whole  # download now, while the progress bar is visible
     with _wrap_loading_errors(source):
