@@ -178,7 +178,7 @@ def test_a_token_works_until_it_is_revoked_or_its_maker_leaves(
     assert program.get("/api/v1/tasks").status_code == 200
     admin.post(f"/api/tokens/{row.id}/revoke")
     answer = program.get("/api/v1/tasks")
-    assert answer.status_code == 401 and "Access for programs" in answer.json()["fix"]
+    assert answer.status_code == 401 and "API access" in answer.json()["fix"]
 
 
 def test_a_signed_in_browser_is_no_program(client: Callable[..., TestClient]) -> None:

@@ -304,7 +304,7 @@ def test_a_withdrawn_annotator_is_signed_out_and_does_not_count(
     assert "Sign in" in annotator.get("/").text
     assert admin.get("/admin/export.jsonl").status_code == 404
     assert "the person was withdrawn" in admin.get("/admin").text
-    assert "Models to train again" not in admin.get("/admin/people").text
+    assert "Models to retrain" not in admin.get("/admin/people").text
     run = RunManifest.begin(
         "reward", {}, data={}, judgements={get_project_id(engine): "1"}, session=RunSession.begin([], 1)
     )

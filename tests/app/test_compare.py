@@ -102,7 +102,7 @@ def test_people_decide_without_knowing_the_models_and_the_verdict_is_theirs(
     assert "People prefer the new answers" in viewer.get("/compare").text, "the only model needs no choice"
     assert 'href="/compare?run=mine">Did it get better?' in viewer.get("/runs/view", params={"run": "mine"}).text
     page = admin.get("/compare", params={"run": "mine"}).text
-    assert "2 people voted" in page and "say the same in 100%" in page and page.count("preferred</span>") == 29
+    assert "2 people voted" in page and "agree 100% of the time" in page and page.count("preferred</span>") == 29
 
 
 def test_people_judge_answers_and_a_model_learns_them_with_its_thoughts(
@@ -274,7 +274,7 @@ def test_a_model_that_says_nothing_is_never_praised(answer: str, client: Client,
     )
     admin = client("admin")
     assert heading(admin) == "30 of 30 new answers are empty or repeat themselves."
-    assert "100%" not in admin.get("/compare?run=mine").text.partition("What can mislead")[0]
+    assert "100%" not in admin.get("/compare?run=mine").text.partition("What could be misleading")[0]
     admin.post("/compare/people", data={"run": "mine"})
     vote(engine, 1, lambda text: not text.startswith("old"))
     assert heading(admin) == "30 of 30 new answers are empty or repeat themselves."

@@ -135,7 +135,9 @@ def test_a_model_writes_the_second_answer_to_questions_with_one(
     page = upload(admin, rows, "week 2.csv")
     assert "2 questions have one answer" in page.text
     page = send(admin, page, action="second", overlap="2")
-    assert "The model writes a second answer to 2 questions." in page.text and "And which one besides?" not in page.text
+    assert (
+        "The model writes a second answer to 2 questions." in page.text and "And which second model?" not in page.text
+    )
     form = form_of(page.text, "/generate") | {"model1": "other", "other1": f"{url}#model-a"}
     address = str(admin.post("/generate", data=form).url)
     wait(lambda: re.search("wait to be judged|role=.alert", admin.get(address).text))

@@ -202,7 +202,7 @@ class Team:
         if when == "compared":
             self.browser.get(f"{self.lead.app.address}/compare?run=march")
             self.lead.look("did-it-get-better")
-            self.lead.click("One page to show to others")
+            self.lead.click("Shareable summary")
             self.lead.look("summary")
         self.browser.get(f"{self.lead.app.address}/project")
         self.lead.look(f"project-{when}")
@@ -248,7 +248,7 @@ class Team:
         self.lead.click("Invite people")
         self.lead.look("people")
         self.lead.write("name", "\n".join(names))
-        self.lead.click("Make links")
+        self.lead.click("Create links")
         self.lead.see("Send each person their link")
         self.lead.look("links")
         links = [field.get_property("value") for field in self.browser.find_elements("css selector", ".copies input")]
@@ -298,7 +298,7 @@ class Team:
         settings = "ability_test=false" if REAL_MODEL else FAST
         self.browser.execute_script("document.getElementsByName('lines')[0].value = arguments[0]", settings)
         self.lead.look("train")
-        self.lead.click("Start the training")
+        self.lead.click("Start training")
         wait(lambda: t("Save and stop") in self.lead.text() or t("Did it get better?") in self.lead.text())
         self.lead.look("training")
         self.lead.app.kill()
@@ -318,7 +318,7 @@ class Team:
         self.lead.see("The answers side by side")
         self.lead.look("answers")
         self.lead.click("Let people decide")
-        self.lead.see("Whoever takes part already finds these questions on their page “Judge”.")
+        self.lead.see("Existing members will find these questions on their “Judge” page.")
         self.lead.look("let-people-decide")
 
     def change_guideline(self) -> None:

@@ -117,7 +117,7 @@ def test_a_project_of_the_terminal_asks_for_its_own_password(site: Projects, hom
     open_database(str(tmp_path / "new"))  # nobody administers it yet
     ada = lead(site, home)
     page = ada.get("/projects").text
-    assert list(shown(page)) == ["feedback", "new", "old"] and page.count("asks for a password of its own") == 1
+    assert list(shown(page)) == ["feedback", "new", "old"] and page.count("has its own password") == 1
     assert ada.get("/projects/new/begin").status_code == 200
     assert ada.get("/projects/old/").url.path == "/projects/old/sign-in"
     ada.post("/projects/old/sign-in", data={"name": "admin", "password": "another password"})

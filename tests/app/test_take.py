@@ -72,7 +72,7 @@ def test_a_gguf_file_is_made_in_the_background_and_deleted_with_the_run(
 
     monkeypatch.setattr(background, "start", at_once)
     admin, wanted = client("admin"), {"run": "family/mine"}
-    assert "Make the file" in admin.get("/take", params=wanted).text
+    assert "Create the file" in admin.get("/take", params=wanted).text
     page = admin.post("/take/gguf", data={**wanted, "weights": "q8_0"}).text
     assert "Download mine-q8_0.gguf" in page and "ollama create family-mine -f Modelfile" in page
     viewer = client("viewer")

@@ -68,7 +68,7 @@ Adjudicator = Annotated[
 
 def _require_job_starter(request: Request, person: Admin) -> Person:
     if not request.app.state.training:
-        raise HTTPException(403, "This server starts no trainings.")
+        raise HTTPException(403, "Training is turned off on this server.")
     return person
 
 

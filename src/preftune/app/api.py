@@ -233,7 +233,7 @@ def unauthorized_response() -> JSONResponse:
         401,
         "the token is missing, or was revoked",
         "Authorization",
-        "Make one in the app: People > Access for programs.",
+        "Create one in the app: People > API access.",
     )
 
 

@@ -195,7 +195,7 @@ def apply_run_action(
     """Stop, resume or delete a run."""
     perform, event = ACTIONS[action]
     if action == "continue" and not request.app.state.training:
-        raise HTTPException(403, "This server starts no trainings.")
+        raise HTTPException(403, "Training is turned off on this server.")
     entry = _require_run(request, run)
     if action == "delete":
         _require_not_serving(request, entry)

@@ -49,8 +49,8 @@ MAX_INTERVAL_WIDTH = 10
 MEAN_TITLES = {
     "ratings": "Mean ratings",
     "thumbs": "Share of thumbs up",
-    "steps": "Steps that are right",
-    "marked errors": "Marked errors in an answer",
+    "steps": "Correct steps",
+    "marked errors": "Errors marked per answer",
 }
 """The table title for each numeric measure of single responses."""
 
