@@ -12,6 +12,7 @@ from transformers import AutoTokenizer
 
 from preftune.errors import UserError
 from preftune.sampling.samples import MultiTurnTrajectory, Sample
+from preftune.text import strip_partial_character
 from preftune.training.online.judge import compute_turn_rewards
 from tests import tiny
 from tests.training import runs
@@ -62,7 +63,8 @@ def test_only_what_the_model_wrote_is_learned(place: Path, tmp_path: Path) -> No
             sample = samples[str(g), n]
             turns, messages = sample["dialogue"]["turns"], sample["dialogue"]["messages"]
             assert mask.tolist() == [any(a <= at < b for a, b in turns) for at in range(len(ids))]
-            said = [tokenizer.decode(ids[a:b], skip_special_tokens=True).strip() for a, b in turns]
+            decoded = [tokenizer.decode(ids[a:b], skip_special_tokens=True) for a, b in turns]
+            said = [strip_partial_character(text).strip() for text in decoded]
             assert said == [turn["content"] for turn in messages if turn["role"] == "assistant"]
             for (_, end), (start, _), heard in zip(turns, turns[1:], messages[1::2], strict=False):
                 assert tokenizer.decode(ids[end:start]) == f"\n<|user|>{heard['content'].strip()}<|end|>\n<|assistant|>"
