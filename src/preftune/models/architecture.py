@@ -38,7 +38,8 @@ def get_language_model_class(config: Any) -> Any:
         return AutoModelForImageTextToText
     if not has_text_only_class(config):
         return AutoModelForCausalLM
-    if MODEL_FOR_CAUSAL_LM_MAPPING[type(config)].__name__ in (config.architectures or ()):
+    text_only_class: Any = MODEL_FOR_CAUSAL_LM_MAPPING[type(config)]
+    if text_only_class.__name__ in (config.architectures or ()):
         return AutoModelForCausalLM  # the files hold only the language model
     return AutoModelForImageTextToText
 

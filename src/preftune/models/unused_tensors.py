@@ -56,7 +56,7 @@ def copy_unused_tensors(unused: Mapping[str, Path], folder: Path) -> None:
     if not unused:
         return
     weight_map = list_tensor_files(folder)
-    tensors = {}
+    tensors: dict[str, Tensor] = {}
     for file in sorted(set(unused.values())):
         names = [name for name, source in unused.items() if source == file and name not in weight_map]
         if not file.is_file():  # the trained weights are worth saving without them
