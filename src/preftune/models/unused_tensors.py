@@ -14,6 +14,7 @@ from typing import Any
 
 from safetensors import safe_open
 from safetensors.torch import save_file
+from torch import Tensor
 
 from preftune.language import t
 from preftune.models.adapters import read_tensor_shapes
