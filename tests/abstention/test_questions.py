@@ -1,4 +1,4 @@
-"""`preftune questions`: what a model writes to documents, without what stands nowhere in them."""
+"""`preftune questions`: questions that a model writes about documents, kept only if their answers are grounded."""
 
 from __future__ import annotations
 
@@ -39,8 +39,7 @@ def test_questions_that_the_documents_answer(tmp_path: Path, monkeypatch: pytest
     found = preftune.read(tmp_path / "questions.jsonl", prompts=True)
     assert [(one.prompt, one.reference_answer, one.meta["source"]) for one in found] == [
         ("How long can I return boots?", "Within 30 days.", "shop.md"),
-        ("What do islands cost?", "Parcels to islands cost 4 euros.", "shop.md"),  # the model misread it
-        ("Who sings?", "4 euros", "shop.md"),
+        ("Who sings?", "4 euros", "shop.md"),  # the question about islands is dropped: its answer is ungrounded
     ]
     monkeypatch.setitem(WRITES, "30 days", ["Boots."])
     monkeypatch.setitem(WRITES, "4 euros", [""])

@@ -62,7 +62,8 @@ def require_sequence_parallel_support(source: ModelSource, processes: int) -> No
     if processes > heads:
         what = t("the attention of this model has {heads} heads, too few for {n} processes", heads, processes)
         raise UserError(what, where="sequence_parallel", fix=t("Set it to {n} or less.", heads))
-    if model_class._is_stateful:
+    layer_types = getattr(config.get_text_config(), "layer_types", None) or ()
+    if {"linear_attention", "mamba", "conv"}.intersection(layer_types):  # recurrent state cannot be split by tokens
         raise sequence_parallel_unsupported_error(config)
     if model_class is not PreTrainedModel and not model_class._can_set_attn_implementation():
         raise sequence_parallel_unsupported_error(config)
