@@ -150,7 +150,7 @@ def test_smaller_types_keep_the_weights_nearly(kind: str, largest: float, tmp_pa
         (
             "qwen2",
             {"rope_parameters": {"rope_theta": 10000.0, **YARN, "attention_factor": 1.5}},
-            "their own attention_factor",
+            "non-default attention_factor",
         ),
         ("qwen2", {"rope_parameters": {"rope_theta": 10000.0, **LLAMA3}}, "positions of type llama3"),
     ],
