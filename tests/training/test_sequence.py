@@ -134,12 +134,7 @@ def test_a_run_goes_on_with_another_number_of_processes_for_each_text(tiny_llama
         ("llama", {}, (), "2 processes are to share each text, and there are 1 in all"),
         ("llama", {}, ("sequence_parallel=8",), "the attention of this model has 4 heads, too few for 8 processes"),
         ("lfm2", {"layer_types": ["conv", "full_attention"]}, (), "processes cannot share the texts of lfm2"),
-        (
-            "gptj",
-            {"n_embd": 32, "n_layer": 2, "n_head": 4, "rotary_dim": 4},
-            (),
-            "processes cannot share the texts of gptj",
-        ),
+        ("bloom", {}, (), "processes cannot share the texts of bloom"),
     ],
 )
 def test_what_cannot_work_is_refused_before_a_model_is_loaded(
