@@ -433,6 +433,18 @@ def test_no_pickle_and_no_remote_code() -> None:
     assert {line.rpartition(" ")[2] for path in RUN_PROGRAMS for line in unsafe(tree(path))} == {"exec"}
 
 
+def test_no_model_is_loaded_with_kernels_from_the_hub() -> None:
+    """transformers downloads and runs them unless `use_kernels=False` is passed."""
+    calls = []
+    for path in FILES:
+        for node in ast.walk(tree(path)):
+            if isinstance(node, ast.Call) and re.fullmatch(
+                r"(model_class|AutoModel\w*)\.from_pretrained", ast.unparse(node.func)
+            ):
+                calls.append(ast.unparse(node))
+    assert calls and [call for call in calls if "use_kernels=False" not in call] == []
+
+
 @pytest.mark.parametrize(
     "line",
     [

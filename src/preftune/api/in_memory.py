@@ -156,7 +156,7 @@ def load_transformers_model(folder: Path) -> tuple[PreTrainedModel, PreTrainedTo
         else:
             model_class = load.get_language_model_class(config)
         with load.silence_transformers():
-            model = model_class.from_pretrained(source.path, **source.options)
+            model = model_class.from_pretrained(source.path, use_kernels=False, **source.options)
     else:
         if is_reward_model:
             model = load.load_classifier(source)

@@ -55,7 +55,9 @@ def _convert_gguf(file: Path, folder: Path) -> None:
     try:
         options = {"gguf_file": file.name, "trust_remote_code": False}
         with _cache_gguf_calls():
-            model: Any = AutoModelForCausalLM.from_pretrained(file.parent, dtype=torch.float32, **options)
+            model: Any = AutoModelForCausalLM.from_pretrained(
+                file.parent, dtype=torch.float32, use_kernels=False, **options
+            )
             tokenizer = AutoTokenizer.from_pretrained(file.parent, **options)
         model.hf_quantizer = None  # the weights are plain tensors now
         del model.config.quantization_config

@@ -479,8 +479,15 @@ def _load(
     request_dequantization(config)
 
     def load(**options: Any) -> Any:
+        # By default, transformers downloads kernels from the Hub and runs them, which is remote code.
         return model_class.from_pretrained(
-            source.whole, config=config, dtype=dtype, output_loading_info=True, **options, **source.options
+            source.whole,
+            use_kernels=False,
+            config=config,
+            dtype=dtype,
+            output_loading_info=True,
+            **options,
+            **source.options,
         )
 
     try:

@@ -135,7 +135,9 @@ class Embedder:
         try:
             # A run's random numbers must not depend on whether its embeddings were cached.
             with torch.random.fork_rng(devices=[]):
-                model = AutoModel.from_pretrained(self._folder, dtype=torch.float32, use_safetensors=True)
+                model = AutoModel.from_pretrained(
+                    self._folder, dtype=torch.float32, use_safetensors=True, use_kernels=False
+                )
             return AutoTokenizer.from_pretrained(self._folder, padding_side="right"), model.eval()
         except (OSError, ValueError) as error:
             what = t("the embedding model cannot be loaded: {error}", str(error).partition("\n")[0])

@@ -67,7 +67,7 @@ class CrossEncoder:
         self._tokenizer = load.read_tokenizer(source)
         with load._wrap_loading_errors(source):
             model = AutoModelForSequenceClassification.from_pretrained(
-                folder, dtype=torch.float32, use_safetensors=True, **source.options
+                folder, use_kernels=False, dtype=torch.float32, use_safetensors=True, **source.options
             )
         self._model = model.to(find_device()).eval()
         self._lock = threading.Lock()
