@@ -112,14 +112,20 @@ def measure_local_machine(config: RunConfig, *, speed: bool = True, program: boo
 
 
 def _measure_matmul_flops(device: torch.device, compute: torch.dtype) -> float:
-    """Measure the FLOPs per second of a matmul, as the best of a few."""
-    factor = torch.randn(2048, 2048, device=device, dtype=compute)
-    seconds = []
-    for _ in range(4):
-        start = time.perf_counter()
-        (factor @ factor)[0, 0].item()
-        seconds.append(time.perf_counter() - start)
-    return 2 * 2048**3 / min(seconds)
+    """Measure the FLOPs per second of a linear layer's matmul, as the best of a few.
+
+    A slow device, such as a CPU that emulates bf16, stops at a smaller size: the largest could take minutes.
+    """
+    for size in (512, 1024, 2048):
+        factor = torch.randn(size, size, device=device, dtype=compute)
+        seconds = []
+        for _ in range(4):
+            start = time.perf_counter()
+            (factor @ factor.T)[0, 0].item()
+            seconds.append(time.perf_counter() - start)
+        if min(seconds) > 0.1:
+            break
+    return 2 * size**3 / min(seconds)
 
 
 def describe_gpu_machine(gpus: int, gpu_memory: float, gpu_tflops: float | None) -> Machine:
