@@ -77,9 +77,7 @@ def test_a_model_is_asked_what_it_was_not_trained_on(
         "model",
         "run",
     )
-    assert "people that it was not trained on" in capsys.readouterr().out and found.facts["leaning"]["n"] == len(
-        held_out
-    )
+    assert "held-out human preferences" in capsys.readouterr().out and found.facts["leaning"]["n"] == len(held_out)
     assert found.facts["invented"].keys() == {one.id for one in found.asked}
     again = compare(tmp_path, "--precision", "bf16", prompts=data)
     assert again.facts["left_out"] == len(prompts) - len(found.asked) and {one.id for one in again.asked} == {

@@ -8,7 +8,7 @@ from starlette.testclient import TestClient
 
 from tests.app.test_api import program
 from tests.app.test_app import client, engine, runs
-from tests.feedback.importers.test_chats import webui_chat
+from tests.feedback.importers.test_chat_exports import webui_chat
 
 __all__ = ["client", "engine", "program", "runs"]
 THUMBS = "prompt,response,thumbs_up,annotator\nOpen?,At nine.,yes,ann\nClosed?,Never.,no,ann\n"

@@ -13,7 +13,7 @@ from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.inbox import count_inbox
 from tests.app.test_app import client, engine, runs
 from tests.app.test_upload import only_task, send, table, upload
-from tests.feedback.importers.test_chats import webui_feedback
+from tests.feedback.importers.test_chat_exports import webui_feedback
 
 __all__ = ["client", "engine", "runs"]
 Client = Callable[..., TestClient]
