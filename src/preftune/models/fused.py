@@ -172,6 +172,7 @@ def _matches_apply_rope(function: Any) -> bool:
     """Return whether a function gives the results of `apply_rope`, also for partial rotation if it supports that."""
     if function in (None, apply_rope):
         return False
+    function = getattr(function, "forward", function)  # the kernels library wraps it in a module
     if list(inspect.signature(function).parameters) != list(inspect.signature(apply_rope).parameters):
         return False
     q = torch.linspace(-3, 3, 4 * PROBE_WIDTH).view(1, 2, 2, PROBE_WIDTH)
