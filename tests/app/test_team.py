@@ -111,7 +111,7 @@ def test_the_link_stays_for_the_next_model_and_ends_when_the_page_is_closed(
     admin, anybody = client("admin"), client()
     link = opened(admin)
     shutil.copytree(runs / "mine", runs / "newer")
-    assert "At present mine answers there" in admin.get("/take?run=newer").text
+    assert "mine currently answers there" in admin.get("/take?run=newer").text
     assert opened(admin, "newer") == link and "Ask newer" in anybody.get(link).text
     admin.post("/take/team", data={"run": "newer"})
     closed = anybody.get(link)
