@@ -390,7 +390,10 @@ def test_the_page_counts_the_questions_that_will_be_there(engine: Engine, client
     admin = client("admin")
     question, one, other = GERMAN[1]
     page = upload(admin, table([*GERMAN[:31], GERMAN[2], (question, other, one)]))
-    assert "Add 30 questions" in page.text and "2 left out: this question already exists with the same answers" in page.text
+    assert (
+        "Add 30 questions" in page.text
+        and "2 left out: this question already exists with the same answers" in page.text
+    )
     assert "30 questions are ready" in send(admin, page, action="add").text
     task = str(only_task(engine).id)
     page = upload(admin, table(GERMAN), task=task)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,8 +15,9 @@ from transformers import AutoModelForCausalLM
 from preftune.config.run import LoraConfig
 from preftune.data.packing.batch import collate
 from preftune.models import load
-from preftune.models.open import open_policy
+from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, freeze_model
+from preftune.models.save import save_model
 from tests import tiny
 
 RECORDS = [tiny.record(9, (5, 8), seed=1), tiny.record(4, (7,), seed=2)]
@@ -94,3 +96,71 @@ def test_unrounded_a_model_with_an_adapter_computes_in_fp32_and_is_then_as_befor
                 if type(layer) is nn.Linear and not layer.weight.requires_grad:
                     layer.weight.copy_(layer.weight.bfloat16())
             torch.testing.assert_close(ours, exact(batch), atol=1e-5, rtol=1e-5)
+
+
+def open_and_record_dtypes(monkeypatch, open_model):
+    """Open a model, and return it with the dtype of its first MLP matrix when it was moved to its device."""
+    moved = []
+    move = nn.Module.to
+
+    def record(module, *args, **kwargs):
+        moved.extend(p.dtype for name, p in module.named_parameters() if name.endswith("0.mlp.up_proj.weight"))
+        return move(module, *args, **kwargs)
+
+    loaded = []
+    read = load._load
+    with monkeypatch.context() as patch:
+        patch.setattr(nn.Module, "to", record)
+        patch.setattr(load, "_load", lambda *words, **more: (loaded.append(words[4]), read(*words, **more))[1])
+        model = open_model()
+    return model.eval(), {*loaded, moved[0]}
+
+
+def assert_loaded_in_bf16_with_the_numbers_of_fp32(monkeypatch, open_model):
+    model, dtypes = open_and_record_dtypes(monkeypatch, open_model)
+    assert dtypes == {torch.bfloat16}
+    monkeypatch.setattr(load, "_load_without_upcast", lambda *_: None)
+    expected = open_model().eval()
+    with torch.no_grad():
+        assert torch.equal(model(collate(RECORDS)), expected(collate(RECORDS)))
+
+
+@pytest.fixture
+def bf16_folder(tmp_path: Path) -> Path:
+    folder = tiny.save(tmp_path / "model")
+    AutoModelForCausalLM.from_pretrained(folder, dtype=torch.bfloat16).save_pretrained(folder)
+    return folder
+
+
+@pytest.mark.parametrize("compute", [torch.bfloat16, torch.float32])
+def test_a_judge_is_not_upcast_on_the_cpu_and_keeps_its_fp32_head(
+    compute: torch.dtype, bf16_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tokenizer = load.load_tokenizer(load.locate_model(str(bf16_folder)))
+    trained = open_reward_model(str(bf16_folder), new_head="random")
+    save_model(trained, tokenizer, tmp_path / "reward")
+    open_judge = partial(open_reward_model, str(tmp_path / "reward"), compute=compute, frozen=True)
+    assert torch.equal(open_judge().head.weight, trained.head.weight)
+    assert_loaded_in_bf16_with_the_numbers_of_fp32(monkeypatch, open_judge)
+
+
+@pytest.mark.parametrize("base", ["auto", "nf4"])
+def test_a_lora_base_is_not_upcast_on_the_cpu_for_a_gpu_without_bf16(
+    base: str, bf16_folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lora = LoraConfig.model_validate({"rank": 2, "base": base})
+    assert_loaded_in_bf16_with_the_numbers_of_fp32(monkeypatch, partial(open_policy, str(bf16_folder), lora=lora))
+
+
+@pytest.mark.parametrize("open_model", [open_policy, partial(open_reward_model, new_head="random")])
+def test_an_adapter_is_merged_into_a_bf16_base_layer_by_layer(
+    open_model, bf16_folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trained = open_model(str(bf16_folder), lora=LoraConfig.model_validate({"rank": 2}))
+    for layer in trained.backbone.adapter.layers:
+        nn.init.normal_(layer.lora_B["default"].weight, std=0.01)
+    save_model(trained, load.load_tokenizer(load.locate_model(str(bf16_folder))), tmp_path / "final")
+    adapter = str(tmp_path / "final" / "adapter")
+    assert_loaded_in_bf16_with_the_numbers_of_fp32(
+        monkeypatch, partial(open_model, adapter, compute=torch.bfloat16, frozen=True)
+    )

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from preftune.data.packing.batch import collate
-from preftune.models import fused
+from preftune.models import fused, logprobs
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
@@ -135,3 +135,39 @@ def test_a_missing_compiler_is_named() -> None:
     assert "install gcc" in fused.get_missing_compiler_hint("Failed to find C compiler. Please specify via CC")
     assert "install gcc" in fused.get_missing_compiler_hint("fatal error: Python.h: No such file or directory")
     assert fused.get_missing_compiler_hint("out of memory") == ""
+
+
+@pytest.mark.parametrize(("has_bias", "softcap"), [(False, None), (True, 5.0)])
+def test_the_fused_log_probability_formula_equals_log_softmax(has_bias: bool, softcap: float | None) -> None:
+    torch.manual_seed(0)
+    products = (20 * torch.randn(6, 50, dtype=torch.float64)).requires_grad_()
+    targets = torch.randint(50, (6,))
+    bias = torch.randn(50, dtype=torch.float64) if has_bias else None
+    logits = logprobs.apply_bias_and_softcap(products, bias, softcap)
+    distribution = torch.distributions.Categorical(logits=0.7 * logits)
+    expected = torch.stack([distribution.log_prob(targets), distribution.entropy()])
+    actual = fused.logprobs_and_entropy(products, targets, bias, 0.7, softcap)
+    torch.testing.assert_close(actual, expected)
+    weights = torch.randn_like(actual)
+    torch.testing.assert_close(*(torch.autograd.grad((x * weights).sum(), products) for x in (actual, expected)))
+
+
+def test_a_gpu_computes_log_probabilities_with_the_fused_formula(monkeypatch: pytest.MonkeyPatch) -> None:
+    hidden, weight, targets = torch.randn(5, 8), torch.randn(30, 8), torch.arange(5)
+    expected = logprobs.chunked_logprobs(hidden, weight, targets, scale=0.5, with_entropy=True)
+    monkeypatch.setattr(logprobs, "uses_fused_kernels", lambda tensor: True)
+    monkeypatch.setattr(logprobs, "token_logprobs", None)
+    torch.testing.assert_close(
+        logprobs.chunked_logprobs(hidden, weight, targets, scale=0.5, with_entropy=True), expected
+    )
+
+
+@pytest.mark.long
+def test_compiled_log_probabilities_keep_no_fp32_logits_for_the_backward_pass() -> None:
+    """Uses the partitioner of torch.compile, which decides what is saved, without generating code."""
+    products = torch.randn(6, 500).bfloat16().requires_grad_()
+    compiled = torch.compile(fused.logprobs_and_entropy.__wrapped__, backend="aot_eager_decomp_partition", dynamic=True)
+    saved = []
+    with torch.autograd.graph.saved_tensors_hooks(lambda x: (saved.append(x), x)[1], lambda x: x):
+        compiled(products, torch.arange(6), None, 0.7, None)
+    assert [x.dtype for x in saved if x.shape == products.shape] == [torch.bfloat16]

@@ -123,7 +123,8 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(*fake.routes[self.path](body))
         elif self.path == "/collective_rpc":
             self.answer(*fake.reload(body))
-        elif self.path in ("/reset_prefix_cache", "/reset_encoder_cache"):
+        elif self.path.partition("?")[0] in ("/reset_prefix_cache", "/reset_encoder_cache", "/pause", "/resume"):
+            fake.controls.append(self.path)
             self.answer(200, {"success": True})
         else:
             with fake.lock:
@@ -160,6 +161,7 @@ class Fake(ThreadingHTTPServer):
         self.reload: Callable[[dict[str, Any]], tuple[int, Any]] = lambda body: (404, {"detail": "Not Found"})
         self.routes: dict[str, Callable[[dict[str, Any]], tuple[int, Any]]] = {}
         self.seen: list[dict[str, Any]] = []
+        self.controls: list[str] = []
         self.lock = threading.Lock()
 
     def server_bind(self) -> None:

@@ -23,7 +23,7 @@ class GlooEngine(NCCLWeightTransferEngine):
 
     def finish_weight_update(self) -> None:
         super().finish_weight_update()
-        lay_out(self.model)  # noqa: F821  (a function of the worker's own file)
+        repack_cpu_weights(self.model)  # noqa: F821  (a function of the worker's own file)
 
     def shutdown(self) -> None:
         self.model_update_group = None

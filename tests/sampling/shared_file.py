@@ -34,7 +34,7 @@ torch.cuda.get_device_properties = lambda device: types.SimpleNamespace(uuid="no
 open_file = lambda *key: torch.from_file(key[7].decode(), shared=True, size=key[1][0], dtype=torch.uint8)
 torch.multiprocessing.reductions.rebuild_cuda_tensor = open_file
 finish = IPCWeightTransferEngine.finish_weight_update
-IPCWeightTransferEngine.finish_weight_update = lambda self: (finish(self), lay_out(self.model))
+IPCWeightTransferEngine.finish_weight_update = lambda self: (finish(self), repack_cpu_weights(self.model))
 """
 """The other end in vLLM's worker on a CPU. A test adds it to the worker's own file."""
 
@@ -45,7 +45,7 @@ class Reader(Receiver):
     def route(self, path: str) -> Any:
         def answer(body: dict[str, Any]) -> tuple[int, Any]:
             self.calls.append(path)
-            if path == "collective_rpc":
+            if path == "collective_rpc" and body["method"] == "preftune_take":
                 self.take(**body["kwargs"])
             return 200, {}
 

@@ -6,8 +6,11 @@ import itertools
 import subprocess
 import sys
 import time
+import weakref
 from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,7 +21,7 @@ from preftune.errors import UserError
 from preftune.models import load
 from preftune.models.policy import LanguageModel
 from preftune.models.save import iter_merged_layer_weights, save_model
-from preftune.sampling.vllm import transfer
+from preftune.sampling.vllm import transfer, worker
 from preftune.training.online import policy_server
 from preftune.training.online.policy_server import ScratchFolder
 from preftune.utils.http import HttpClient
@@ -66,7 +69,11 @@ def test_what_arrives_is_what_a_folder_would_hold(
                 parameter.mul_(2)
         expected = {name: tensor * 2 for name, tensor in expected.items()}
     once = [path for path, _ in itertools.groupby(receiver.calls)]
-    assert once == ([*ROUTES[:6], *ROUTES[3:6]] if nccl else [ROUTES[2], *(ROUTES[3], "collective_rpc", ROUTES[5]) * 2])
+    assert once == (
+        [*ROUTES[:6], *ROUTES[3:6]]
+        if nccl
+        else [ROUTES[2], *(ROUTES[3], "collective_rpc", ROUTES[5], "collective_rpc") * 2]
+    )
     assert nccl or receiver.calls.count("collective_rpc") > 2, "the piece of memory is smaller than the model"
 
 
@@ -81,6 +88,66 @@ def test_a_server_that_refuses_is_named_at_once(path: str, fake: Fake) -> None:
             [{"weight": torch.ones(2, 2)}], torch.float32
         )
     assert time.monotonic() - start < NEVER / 2
+
+
+@pytest.mark.parametrize("refuses", [False, True], ids=["complete", "refused halfway"])
+def test_each_exported_buffer_is_released_exactly_once(
+    refuses: bool, fake: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """CUDA IPC counts releases in an unsigned counter: after a second release, the memory is never freed."""
+    exports, releases, loaded = [], [], []
+
+    def allocate(size):
+        exports.append(len(exports))
+        return torch.zeros(size, dtype=torch.uint8), {"size": size, "export": exports[-1]}
+
+    def open_buffer(key, device):
+        buffer = torch.zeros(key["size"], dtype=torch.uint8)
+        weakref.finalize(buffer, releases.append, key["export"])
+        return buffer
+
+    monkeypatch.setattr(transfer, "allocate_ipc_buffer", allocate)
+    monkeypatch.setattr(worker, "shared_tensor", open_buffer)
+    extension = worker.Reload()
+    extension.device = torch.device("cpu")
+    extension.model_runner = SimpleNamespace(get_model=lambda: SimpleNamespace(load_weights=loaded.extend))
+
+    def call_worker(body):
+        getattr(extension, body["method"])(**body.get("kwargs", {}))
+        return 200, {}
+
+    fake.routes = {f"/{path}": lambda body: (200, {}) for path in ROUTES} | {"/collective_rpc": call_worker}
+    if refuses:
+        fake.routes["/finish_weight_update"] = lambda body: (500, {})
+    sender = transfer.IpcWeightSender(HttpClient(fake.url), "here", 30)
+    parts = [{f"layer.{index}": torch.ones(size, size)} for index, size in enumerate((4, 4, 8, 8, 8))]
+    for _ in range(3):
+        with pytest.raises(UserError) if refuses else nullcontext():
+            sender.send(parts, torch.float32)
+        assert releases == exports
+    assert len(loaded) == 15 and len(exports) == 6
+
+
+@pytest.mark.parametrize(
+    ("packages", "connects"),
+    [
+        ("numpy==2.3.0\nnvidia-nccl-cu13==2.30.7\ntorch==2.14.1", False),
+        ("numpy==2.3.0\nnvidia-nccl-cu13==2.29.7\ntorch==2.13.0", True),
+        (None, True),
+    ],
+)
+def test_nccl_versions_are_compared_before_connecting(
+    packages: str | None, connects: bool, fake: Fake, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfer, "get_nccl_version", lambda: "2.29.7")
+    receiver = Receiver()
+    fake.routes = {f"/{path}": receiver.route(path) for path in ROUTES}
+    fake.routes["/server_info"] = lambda body: (
+        (200, {"system_env": {"pip_packages": packages}}) if packages else (404, {})
+    )
+    with nullcontext() if connects else pytest.raises(UserError, match=r"NCCL 2\.30\.7 .* NCCL 2\.29\.7.*same PyTorch"):
+        transfer.NcclWeightSender(HttpClient(fake.url), "here", 30)
+    assert ("init_weight_transfer_engine" in receiver.calls) == connects
 
 
 def test_without_a_gpu_nccl_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

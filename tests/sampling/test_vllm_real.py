@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +17,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from preftune.config.rollout import VllmConfig
+from preftune.config.run import LoraConfig
 from preftune.data import formats
 from preftune.data.packing.batch import collate
 from preftune.data.records import Message
@@ -22,10 +26,11 @@ from preftune.models import load
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.models.save import save_model
-from preftune.sampling.agreement import measure_logp_agreement
+from preftune.sampling.agreement import compute_response_logps, measure_logp_agreement
 from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams, apply_repetition_penalty
 from preftune.sampling.vllm import transfer
+from preftune.sampling.vllm.adapters import build_lora_arguments
 from preftune.sampling.vllm.engine import VllmSampler
 from tests import tiny, tiny_images
 from tests.sampling import shared_file
@@ -245,3 +250,49 @@ def test_images_are_read_alike_also_by_new_weights(tmp_path: Path, monkeypatch: 
                 "the old weights would be noticed"
             )
             server.push(model, tokenizer, tmp_path)
+
+
+def test_an_adapter_update_gives_the_trainer_s_log_probabilities(tmp_path: Path) -> None:
+    source = load.locate_model("smollm2")
+    tokenizer = load.load_tokenizer(source)
+    model = open_policy(source, lora=LoraConfig(rank=16))
+    prompts = [tokenizer.encode_prompt([Message("user", text)]) for text in ("Name a river.", "What is rain?")]
+    arguments = ("--max-model-len", "256", *build_lora_arguments(16, versions=2))
+    config = VllmConfig(python=PYTHON, weights="adapter", arguments=arguments)
+    server = VllmSampler(config, "", tokenizer.turn_ends, tokenizer.decode, compute=torch.float32)
+    with closing(server):
+        server.start_with(model, tokenizer, tmp_path)
+        for layer in model.backbone.adapter.layers:
+            torch.nn.init.normal_(layer.lora_B["default"].weight, std=0.02)
+        stale = measure_logp_agreement(model, paired(prompts, server.generate(prompts, 2, SamplingParams(12), 3)))
+        server.push(model, tokenizer, tmp_path)
+        updated = measure_logp_agreement(model, paired(prompts, server.generate(prompts, 2, SamplingParams(12), 3)))
+        sizes = {folder.name: sum(file.stat().st_size for file in folder.iterdir()) for folder in tmp_path.iterdir()}
+        print(f"\nbefore the update: {stale}\nafter it: {updated}\nbytes: {sizes}")
+        assert updated.mean < NOISE[torch.float32] and stale.mean > 0.01 and len(sizes) == 2
+        os.killpg(server.services[0].child._process.pid, signal.SIGKILL)
+        restarted = measure_logp_agreement(model, paired(prompts, server.generate(prompts, 2, SamplingParams(12), 3)))
+        assert restarted.mean < NOISE[torch.float32]
+
+
+def test_responses_in_flight_continue_with_new_weights(tmp_path: Path) -> None:
+    """Each token's reported log-probability is that of the old weights up to some point, and of the new ones after."""
+    folder = tiny.save(tmp_path / "model", scale=2.0, hidden_size=128, head_dim=32, max_position_embeddings=2048)
+    tokenizer = load.load_tokenizer(load.locate_model(str(folder)))
+    old, new = (open_policy(str(folder)) for _ in range(2))
+    with torch.no_grad():
+        for parameter in new.hf.parameters():
+            parameter += 0.2 * parameter.std() * torch.randn(parameter.shape)
+    server = VllmSampler(VllmConfig(python=PYTHON), str(folder), frozenset(), compute=torch.float32, continuous=True)
+    with server, ThreadPoolExecutor(1) as thread:
+        server.push(old, tokenizer, tmp_path)
+        sampling = thread.submit(list, server.generate([[5, 6]], 1, SamplingParams(2000), 3))
+        time.sleep(0.5)
+        server.push(new, tokenizer, tmp_path)
+        (sample,) = sampling.result()
+    old_gap, new_gap = (
+        abs(compute_response_logps(model, [[5, 6]], [sample.ids])[0] - sample.logp) for model in (old, new)
+    )
+    switch = int(np.flatnonzero(old_gap > 1e-3)[0])
+    print(f"\nthe weights changed at token {switch}; largest difference after it: {new_gap[switch:].max():.1e}")
+    assert switch > 0 and new_gap[switch:].max() < 1e-3

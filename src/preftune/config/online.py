@@ -8,7 +8,7 @@ from pydantic import BeforeValidator, Field, WithJsonSchema, model_validator
 
 from preftune.config.file import Section, refuse
 from preftune.config.judge import JudgeConfig, JudgeName, PartConfig
-from preftune.config.rollout import RolloutConfig, SamplingRunConfig
+from preftune.config.rollout import EngineName, RolloutConfig, SamplingRunConfig
 from preftune.config.run import DataConfig, Positive, Text
 from preftune.language import t
 
@@ -30,6 +30,27 @@ class OnlineRollout(RolloutConfig):
             "hardware."
         ),
     )
+
+    max_staleness: Positive | None = Field(
+        None,
+        description=(
+            "With `asynchronous` and vLLM: sample continuously, up to this many rollouts ahead, so that the server "
+            "doesn't idle while a rollout's longest responses finish. null = sample one rollout at a time."
+        ),
+    )
+
+    @property
+    def one_rollout_ahead(self) -> bool:
+        """Whether each rollout is sampled during the previous one's steps, by the weights from before them."""
+        return self.asynchronous and self.max_staleness is None
+
+    @model_validator(mode="after")
+    def _check_staleness(self) -> OnlineRollout:
+        if self.max_staleness is None:
+            return self
+        why = "`max_staleness` needs `rollout.asynchronous: true` and `rollout.engine: vllm`"
+        refuse(not self.asynchronous or self.engine is not EngineName.vllm, "rollout.max_staleness", why)
+        return self
 
     @model_validator(mode="after")
     def _check_repetition_penalty(self) -> OnlineRollout:
@@ -291,6 +312,11 @@ class OnlineConfig(SamplingRunConfig):
                 "`rollout.asynchronous` samples from weights that are one rollout old: set `method.importance_cap` "
                 "(usually 2) to correct it"
             ),
+        )
+        refuse(
+            rollout.max_staleness is not None and getattr(method, "redraw", 0),
+            "rollout.max_staleness",
+            "`max_staleness` must know later rollouts' prompts, which `method.redraw` changes: set that to 0",
         )
         refuse(
             method.old_logprobs == "rollout"

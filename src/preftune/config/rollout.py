@@ -74,12 +74,13 @@ class VllmConfig(Section):
             "Allow `urls` on other machines. Prompts, responses and weights then cross the network without encryption."
         ),
     )
-    weights: Literal["auto", "folder", "nccl", "ipc"] = Field(
+    weights: Literal["auto", "folder", "nccl", "ipc", "adapter"] = Field(
         "auto",
         description=(
             "Weight sync to the servers: folder = as files that both sides can read; nccl = from GPU to GPU, for "
-            "servers on separate GPUs; ipc = within the GPU, for a server colocated with the trainer; auto = ipc "
-            "where that works, else folder."
+            "servers on separate GPUs; ipc = within the GPU, for a server colocated with the trainer; adapter = "
+            "only the LoRA adapter, as files; auto = the first of adapter, ipc and folder that works for a server "
+            "that Preftune starts, and folder for others."
         ),
     )
     arguments: tuple[Text, ...] = Field((), description="More arguments for `vllm serve`, when it is started here.")
@@ -222,4 +223,11 @@ class SamplingRunConfig(RunConfig):
         refuse(rollout.vllm.weights == "nccl" and not has_separate_servers, "rollout.vllm.weights", why)
         why = "`weights: ipc` is for a server that shares the GPU with the training: set it to nccl or folder"
         refuse(rollout.vllm.weights == "ipc" and has_separate_servers, "rollout.vllm.weights", why)
+        why = "`weights: adapter` sends a LoRA adapter: set `lora.rank`, or leave it out"
+        refuse(rollout.vllm.weights == "adapter" and self.lora is None, "rollout.vllm.weights", why)
         return self
+
+    @property
+    def concurrent_policy_versions(self) -> int:
+        """The number of policy versions that may be sampling at the same time."""
+        return 1 + (getattr(self.rollout, "max_staleness", None) or 0)  # type: ignore[attr-defined]

@@ -283,10 +283,11 @@ class RunConfig(Section):
             "install 'preftune[memory]'`."
         ),
     )
-    offload: Literal["none", "optimizer"] = Field(
+    offload: Literal["none", "optimizer", "activations", "all"] = Field(
         "none",
         description=(
-            "optimizer = keep the optimizer's state in the CPU's memory: the same result, slower steps. For a GPU only."
+            "What is kept in CPU memory instead of on the GPU: the optimizer's state, the activations that "
+            "`gradient_checkpointing` saves, or both (all). The same result, slower steps."
         ),
     )
     clip_norm: float = Field(
@@ -448,6 +449,24 @@ class RunConfig(Section):
     def frozen(self) -> bool:
         """Whether the backbone is frozen, so that only a reward model's score head is trained."""
         return getattr(self.method, "freeze", False)
+
+    @property
+    def offloads_optimizer(self) -> bool:
+        """Whether the optimizer's state is kept in CPU memory."""
+        return self.offload in ("optimizer", "all")
+
+    @property
+    def offloads_activations(self) -> bool:
+        """Whether checkpointed activations are kept in CPU memory."""
+        return self.offload in ("activations", "all")
+
+    @model_validator(mode="after")
+    def _check_offload(self) -> RunConfig:
+        why = "activations cannot be offloaded for image models"
+        refuse(self.offloads_activations and self.draws, "offload", why)
+        why = "only checkpointed activations are offloaded: set `gradient_checkpointing: true`"
+        refuse(self.offloads_activations and not self.gradient_checkpointing, "offload", why)
+        return self
 
     @model_validator(mode="after")
     def _apply_conditional_defaults(self) -> RunConfig:

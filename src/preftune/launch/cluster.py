@@ -220,6 +220,7 @@ class _ClusterRun:
         """Start the vLLM servers. They take minutes to come up."""
         from preftune.models.load import load_tokenizer, locate_model
         from preftune.sampling.responder import ensure_safetensors_folder
+        from preftune.sampling.vllm.adapters import build_lora_arguments
 
         rollout = config.rollout  # type: ignore[attr-defined]
         gpus = config.cluster.gpus_per_sampler  # type: ignore[union-attr]
@@ -230,6 +231,8 @@ class _ClusterRun:
             arguments += ["--tensor-parallel-size", str(gpus)]
         if rollout.vllm.weights == "nccl":
             arguments += ["--weight-transfer-config", '{"backend": "nccl"}']
+        if rollout.vllm.weights == "adapter" and config.lora is not None:
+            arguments[:0] = build_lora_arguments(config.lora.rank, config.concurrent_policy_versions)  # type: ignore[attr-defined]
         python = rollout.vllm.python
         if python and os.sep in python:
             python = os.path.abspath(python)

@@ -15,6 +15,7 @@ from safetensors import safe_open
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.models.architecture import has_text_only_class
+from preftune.models.half_precision import merge_half_precision_layers
 from preftune.utils.packages import import_package
 
 ADAPTER_CONFIG_FILE = "adapter_config.json"
@@ -158,7 +159,10 @@ def _merge_with_peft(model: Any, folder: Path) -> Any:
         _load_by_name(tensors, folder / ADAPTER_WEIGHTS_FILE)
         untie_adapted_embeddings(adapted.get_base_model())
         require_untied_targets(adapted.get_base_model(), str(folder))
-        return adapted.merge_and_unload().requires_grad_(True)  # peft had frozen it
+        merge_half_precision_layers(adapted)
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", ".*already merged", UserWarning)
+            return adapted.merge_and_unload().requires_grad_(True)  # peft had frozen it
     except UserError:
         raise
     except Exception as error:

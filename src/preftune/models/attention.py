@@ -13,7 +13,7 @@ from __future__ import annotations
 import functools
 import math
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -349,6 +349,24 @@ class AttentionPlan(Protocol):
     ) -> Tensor: ...
 
 
+class AttentionShape(NamedTuple):
+    """What decides which kernel a GPU compiles for an attention layer."""
+
+    query_heads: int
+    key_heads: int
+    key_dim: int
+    value_dim: int
+    window: int | None
+    softcap: float | None
+    has_sinks: bool
+
+
+def list_attention_shapes(model: torch.nn.Module) -> list[AttentionShape]:
+    """Return the distinct shapes of the layers that have computed packed attention so far."""
+    shapes = (vars(module).get("preftune_attention_shape") for module in model.modules())
+    return list(dict.fromkeys(filter(None, shapes)))
+
+
 def packed_attention(
     module: torch.nn.Module,
     query: Tensor,
@@ -378,6 +396,9 @@ def packed_attention(
         raise ValueError("the model adds a mask of its own to the attention scores")
     if scaling is None:
         scaling = query.shape[-1] ** -0.5
+    if module is not None and "preftune_attention_shape" not in vars(module):
+        sizes = (query.shape[1], key.shape[1], key.shape[-1], value.shape[-1])
+        vars(module)["preftune_attention_shape"] = AttentionShape(*sizes, sliding_window, softcap, s_aux is not None)
     out = packed_plan.attend(
         query[0], key[0], value[0], window=sliding_window, scaling=scaling, softcap=softcap, sinks=s_aux
     )

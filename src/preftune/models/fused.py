@@ -1,4 +1,4 @@
-"""Fused GPU kernels for the steps between a layer's matmuls: RMSNorm, gated activation, RoPE and the LoRA sum.
+"""Fused GPU kernels for the steps between matmuls: RMSNorm, gated activation, RoPE, LoRA sum, softmax.
 
 In eager mode each of them reads and writes the same data up to seven times, which takes as long as the matmuls.
 torch.compile generates the kernels. They are tested once per process; if that fails, everything runs in eager mode.
@@ -38,6 +38,11 @@ class FusedKernelSwitch:
     on = False
 
 
+def uses_fused_kernels(tensor: Tensor) -> bool:
+    """Return whether functions decorated with `compile_on_gpu` run compiled on this tensor."""
+    return FusedKernelSwitch.on and tensor.device.type in GPUS
+
+
 def compile_on_gpu(plain: Function) -> Function:
     """Decorate a function to run as one compiled kernel if its tensors are on a GPU and compiling works."""
 
@@ -48,7 +53,7 @@ def compile_on_gpu(plain: Function) -> Function:
 
     @functools.wraps(plain)
     def call(*arguments: Any) -> Tensor:
-        if FusedKernelSwitch.on and arguments[0].device.type in GPUS:
+        if uses_fused_kernels(arguments[0]):
             return compiled()(*arguments)
         return plain(*arguments)
 
@@ -118,6 +123,30 @@ def rotated(x: Tensor, cos: Tensor, sin: Tensor) -> Tensor:
     """Apply Llama's rotary position embedding (RoPE, 2104.09864) to queries or keys."""
     first, second = x.chunk(2, -1)
     return x * cos + torch.cat((-second, first), -1) * sin
+
+
+@compile_on_gpu
+def logprobs_and_entropy(
+    products: Tensor, targets: Tensor, bias: Tensor | None, scale: float, softcap: float | None
+) -> Tensor:
+    """Reduce the language head's [B, V] matmul output to [2, B]: the targets' log-probabilities, and the entropies.
+
+    Every step is a reduction or feeds one, so the compiled kernel writes no [B, V] tensor in the forward pass, and only
+    the gradient in the backward pass.
+    """
+    logits = products.to(torch.promote_types(products.dtype, torch.float32))
+    if bias is not None:
+        logits = logits + bias
+    if softcap is not None:
+        logits = softcap * torch.tanh(logits / softcap)
+    logits = logits * scale
+    shifted = logits - logits.detach().amax(-1, keepdim=True)
+    weights = shifted.exp()
+    total = weights.sum(-1)
+    is_target = torch.arange(logits.shape[-1], device=logits.device) == targets.unsqueeze(-1)
+    target_logit = torch.where(is_target, shifted, 0.0).sum(-1)  # the gradient of `gather` would be a second tensor
+    mean_logit = (weights * shifted).sum(-1) / total
+    return torch.stack([target_logit - total.log(), total.log() - mean_logit])
 
 
 def apply_rope(q: Tensor, k: Tensor, cos: Tensor, sin: Tensor, unsqueeze_dim: int = 1) -> tuple[Tensor, Tensor]:
@@ -200,6 +229,7 @@ def _find_kernel_failure(device: torch.device) -> str:
         (norm, (wide, weight, 1e-5)),
         (gated_silu, (x, y)),
         (scaled_sum, (x, y, 0.5)),
+        (logprobs_and_entropy, (wide, torch.arange(32, device=device) % 16, None, 0.5, None)),
         (rotated, (wide, wide.detach().cos(), wide.detach().sin())),
     ]
     was_on = FusedKernelSwitch.on

@@ -10,13 +10,14 @@ import torch
 from torch import Tensor
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING, PreTrainedModel
 
-from preftune.data.packing.batch import collate
+from preftune.data.packing.batch import PackedLayout, collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.language import t
+from preftune.models.attention import AttentionShape, PackedPlan, list_attention_shapes
 from preftune.models.fused import get_missing_compiler_hint
 from preftune.models.load import ModelSource, read_config
-from preftune.models.policy import LanguageModel, RewardModel
+from preftune.models.policy import Backbone, LanguageModel, RewardModel
 from preftune.models.rounding import HIDDEN_STATE_TOLERANCE
 
 SHORT_PROBE_SHAPES = ((7, (4, 2, 5)), (3, (6,)))
@@ -134,8 +135,53 @@ def choose_layout(model: LanguageModel | RewardModel, *, backward: bool = False)
         _check_head(model, tokenized[1])
     if not reason:
         return None
+    return describe_padded_fallback(model.backbone, reason)
+
+
+def describe_padded_fallback(backbone: Backbone, reason: str) -> str:
+    """Return the notice that a model is read as padded rows."""
     line = "{kind} is read as padded rows instead of one packed row ({why}): same numbers, more tokens."
-    return t(line, type(model.hf).__name__, reason)
+    return t(line, type(backbone.hf).__name__, reason)
+
+
+def find_attention_kernel_failure(backbone: Backbone, device: torch.device) -> str | None:
+    """Return why a model whose layout was chosen on the CPU cannot use packed attention on `device`; None if it can.
+
+    This needs none of the model's weights and no other process, so a failure cannot deadlock a sharded model.
+    """
+    try:
+        shapes = list_attention_shapes(backbone.hf)
+        gap = max((_measure_attention_error(shape, backbone.compute, device) for shape in shapes), default=0.0)
+    except Exception as error:  # whatever Triton, the compiler or the driver raise, padded rows still work
+        return _describe_error(error)
+    if gap < HIDDEN_STATE_TOLERANCE[backbone.compute]:
+        return None
+    return t("packed and padded rows differ by {gap:.1e}", gap)
+
+
+def _measure_attention_error(shape: AttentionShape, compute: torch.dtype, device: torch.device) -> float:
+    """Return the largest relative difference of attention and its gradients between `device` and the CPU."""
+    layout = PackedLayout(LONG_PROBE_SHAPES, 10)
+    generator = torch.Generator().manual_seed(0)
+    sizes = ((shape.query_heads, shape.key_dim), (shape.key_heads, shape.key_dim), (shape.key_heads, shape.value_dim))
+    inputs = [torch.randn(heads, layout.tokens, dim, generator=generator).to(compute) for heads, dim in sizes]
+
+    def attend(where: torch.device, dtype: torch.dtype) -> list[Tensor]:
+        leaves = [tensor.detach().to(where, dtype).requires_grad_() for tensor in inputs]
+        sinks = torch.zeros(shape.query_heads, device=where) if shape.has_sinks else None
+        output = PackedPlan(layout).attend(
+            *leaves, window=shape.window, scaling=shape.key_dim**-0.5, softcap=shape.softcap, sinks=sinks
+        )
+        gradients = torch.autograd.grad(output.float().square().sum(), leaves)
+        return [tensor.detach().float().cpu() for tensor in (output, *gradients)]
+
+    pairs = zip(attend(device, compute), attend(torch.device("cpu"), torch.float32), strict=True)
+    return float(torch.stack([(actual - expected).norm() / expected.norm() for actual, expected in pairs]).max())
+
+
+def _describe_error(error: Exception) -> str:
+    first_line = next(iter(str(error).splitlines()), "")
+    return f"{type(error).__name__}: {first_line[:120]}{get_missing_compiler_hint(str(error))}"
 
 
 def _find_packing_failure(
@@ -150,7 +196,7 @@ def _find_packing_failure(
             return None
         return t("packed and padded rows differ by {gap:.1e}", gap)
     except Exception as error:  # whatever an unknown architecture raises, padded rows still work
-        return f"{type(error).__name__}: {str(error).splitlines()[0][:120]}{get_missing_compiler_hint(str(error))}"
+        return _describe_error(error)
 
 
 def _check_head(model: LanguageModel, record: TokenizedRecord) -> None:

@@ -12,7 +12,7 @@ import importlib.metadata
 import io
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -53,9 +53,10 @@ from preftune.models.architecture import (
     require_conforming_architecture,
 )
 from preftune.models.attention import PACKED_ATTENTION_NAME as PACKED
+from preftune.models.half_precision import restore_fp32_tensors, upcast_all_but_linear_layers
 from preftune.models.rounding import get_saved_dtype
 from preftune.models.scoring import Scoring, read_scoring, set_score_label
-from preftune.models.unused_tensors import find_unused_tensors
+from preftune.models.unused_tensors import find_unused_tensors, list_tensor_files
 from preftune.models.vision import is_vision_language_model, load_processor, read_processor_files
 from preftune.runs.directory import FINAL
 from preftune.runs.manifest import without_secrets
@@ -412,14 +413,18 @@ def load_causal_lm(
 ) -> Any:
     """Load the transformers language model in `dtype`, without dropout.
 
-    It uses its default attention if it doesn't support `attention`. Weights that will be `frozen_in` another dtype are
-    loaded in that dtype if the files have it, which halves the memory and gives the same values. An adapter is merged
+    It uses its default attention if it doesn't support `attention`. Weights that will be `frozen_in` a compute dtype
+    stay in the half precision of their files, which halves the memory and gives the same values. An adapter is merged
     into its base model. Raises UserError for a classifier.
     """
     if source.base is not None:
         if adapters.is_classifier_adapter(Path(source.path)):
             raise UserError("this adapter is of a reward model, and a language model is needed", where=source.name)
-        base = load_causal_lm(replace(source.base, text_only=source.text_only), attention=attention, dtype=dtype)
+        base_source = replace(source.base, text_only=source.text_only)
+        base_frozen_in = _choose_base_frozen_dtype(source.base, frozen_in)
+        base = load_causal_lm(base_source, attention=attention, dtype=dtype, frozen_in=base_frozen_in)
+        if base_frozen_in is not None:
+            upcast_all_but_linear_layers(base)
         model = adapters.merge_adapter(base, Path(source.path))
         model.name_or_path = source.name
         return model.eval()
@@ -433,18 +438,44 @@ def load_causal_lm(
     _ = source.whole  # download now, while the progress bar is visible
     with _wrap_loading_errors(source):
         model_class = AutoModelForCausalLM if source.text_only else get_language_model_class(config)
-        config = _read_language_model_config(source)
-        if frozen_in is not None and frozen_in != dtype and get_saved_dtype(config) == frozen_in:
-            model = _load(model_class, source.plain, config, attention, frozen_in)
-            if any(buffer.dtype == frozen_in for buffer in model.buffers()):  # buffers must keep full precision
-                model = _load(model_class, source.plain, _read_language_model_config(source), attention, dtype)
-        else:
-            model = _load(model_class, source.plain, config, attention, dtype)
+
+        def load_in(weight_dtype: torch.dtype) -> Any:
+            return _load(model_class, source.plain, _read_language_model_config(source), attention, weight_dtype)
+
+        model = _load_without_upcast(load_in, source.plain, frozen_in) or load_in(dtype)
     if source.plain.gguf:  # the weights were dequantised on loading, so the model must not be saved as quantised
         model.name_or_path = source.name
         model.hf_quantizer = None
         del model.config.quantization_config
     return model
+
+
+def _load_without_upcast(
+    load_in: Callable[[torch.dtype], Any], source: ModelSource, frozen_in: torch.dtype | None
+) -> Any | None:
+    """Load a model that will be `frozen_in` a dtype in its files' half precision; None if it must be loaded in fp32."""
+    if frozen_in is None or source.gguf:
+        return None
+    saved_dtype = get_saved_dtype(read_config(source))
+    if saved_dtype == torch.float32:
+        return None
+    model = load_in(saved_dtype)
+    if any(buffer.dtype == saved_dtype for buffer in model.buffers()):  # buffers must keep full precision
+        return None
+    folder = Path(source.whole)
+    is_exact = restore_fp32_tensors(model, {folder / file for file in list_tensor_files(folder).values()})
+    if is_exact or saved_dtype == frozen_in:  # computing in that dtype rounds the rest anyway
+        return model
+    return None
+
+
+def _choose_base_frozen_dtype(base: ModelSource, frozen_in: torch.dtype | None) -> torch.dtype | None:
+    """Return `frozen_in` for an adapter's base model if its merged weights would be rounded to that anyway."""
+    if frozen_in is None or base.base is not None or base.gguf:
+        return None
+    with _wrap_loading_errors(base):
+        saved_dtype = get_saved_dtype(read_config(base))
+    return frozen_in if saved_dtype == frozen_in else None
 
 
 def _read_language_model_config(source: ModelSource) -> Any:
@@ -557,20 +588,27 @@ def _is_classifier(config: Any) -> bool:
     return any(name.endswith("ForSequenceClassification") for name in config.architectures or [])
 
 
-def load_classifier(source: ModelSource, dtype: torch.dtype = torch.float32, label: str | None = None) -> Any:
+def load_classifier(
+    source: ModelSource,
+    dtype: torch.dtype = torch.float32,
+    label: str | None = None,
+    *,
+    frozen_in: torch.dtype | None = None,
+) -> Any:
     """Load a reward model's transformers sequence classifier, without dropout; an adapter is merged into its base.
 
     `label` selects one of several labels. Raises UserError if neither it nor the config defines how they make one
-    score.
+    score. `frozen_in` is as in `load_causal_lm`.
     """
     if source.base is None:
         _ = source.whole  # download now, while the progress bar is visible
         with _wrap_loading_errors(source):
-            return _load_plain_classifier(source, dtype, label=label)
+            return _load_plain_classifier(source, dtype, label=label, frozen_in=frozen_in)
     folder = Path(source.path)
     base = source.base
+    frozen_in = _choose_base_frozen_dtype(base, frozen_in)
     if not adapters.is_classifier_adapter(folder) or (base.base is None and is_reward_model(base)):
-        model = load_classifier(base, dtype)
+        model = load_classifier(base, dtype, frozen_in=frozen_in)
     else:  # the base is a language model, and the adapter provides the head
         name, labels = adapters.find_adapter_score_head(folder)
         if base.gguf or base.base:
@@ -578,30 +616,33 @@ def load_classifier(source: ModelSource, dtype: torch.dtype = torch.float32, lab
         if labels != 1:
             raise UserError(t("this classifier has {n} labels, a reward model has one", labels), where=source.name)
         with _wrap_loading_errors(base):
-            model = _load_plain_classifier(base, dtype, new_head=name)
+            model = _load_plain_classifier(base, dtype, new_head=name, frozen_in=frozen_in)
+    if frozen_in is not None:
+        upcast_all_but_linear_layers(model)
     model = adapters.merge_adapter(model, folder)
     model.name_or_path = source.name
     return model.eval()
 
 
 def _load_plain_classifier(
-    source: ModelSource, dtype: torch.dtype, new_head: str = "", label: str | None = None
+    source: ModelSource,
+    dtype: torch.dtype,
+    new_head: str = "",
+    label: str | None = None,
+    frozen_in: torch.dtype | None = None,
 ) -> Any:
-    config = read_config(source)
-    if label is not None:
-        set_score_label(config, label, source.name)
-    heads = 1 if new_head else config.num_labels
-    read_scoring(config, heads, source.name)  # fail before the weights are loaded
-    if new_head:
-        config.num_labels = 1
-    return _load(
-        get_classifier_class(type(config)),
-        source,
-        config,
-        PACKED,
-        dtype,
-        new=(f"{new_head}.weight", f"{new_head}.bias"),
-    )
+    def load_in(weight_dtype: torch.dtype) -> Any:
+        config = read_config(source)
+        if label is not None:
+            set_score_label(config, label, source.name)
+        heads = 1 if new_head else config.num_labels
+        read_scoring(config, heads, source.name)  # fail before the weights are loaded
+        if new_head:
+            config.num_labels = 1
+        new = (f"{new_head}.weight", f"{new_head}.bias")
+        return _load(get_classifier_class(type(config)), source, config, PACKED, weight_dtype, new)
+
+    return _load_without_upcast(load_in, source, frozen_in) or load_in(dtype)
 
 
 def get_classifier_class(config_class: Any) -> Any:

@@ -9,6 +9,7 @@ from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
 from preftune.models.cpu import with_cpu_kernel
+from preftune.models.fused import logprobs_and_entropy, uses_fused_kernels
 
 CHUNK_BYTES = 128 * 2**20
 """Size of the fp32 logits computed at once. A chunk's logits are recomputed in the backward pass."""
@@ -66,6 +67,9 @@ def _chunk_logprobs(
         products = hidden @ weight.to(compute).T
     else:
         products = _CastWeightMatmul.apply(hidden, weight, cast)
+    if uses_fused_kernels(products):
+        logprobs, entropy = logprobs_and_entropy(products, targets, bias, scale, softcap)
+        return (logprobs, entropy) if with_entropy else (logprobs,)
     return token_logprobs(apply_bias_and_softcap(products, bias, softcap), targets, scale, with_entropy)
 
 

@@ -52,7 +52,7 @@ def merged_state_dict(model: Any, dtype: torch.dtype = torch.float32, *, adapted
 
 def lazy_merged_state_dict(model: Any, dtype: torch.dtype, *, adapted: bool = True) -> dict[str, TensorFactory]:
     """Return a function for each tensor of `merged_state_dict` that computes it on demand."""
-    layers = _find_lora_layers(model)
+    layers = find_lora_layers(model)
     quantised = {}
     if layers:
         quantised = {f"{name}.weight": layer for name, layer in model.named_modules() if is_quantised(layer)}
@@ -81,7 +81,7 @@ def _compute_and_move(dtype: torch.dtype | None, weight: Callable[[], Tensor], d
     return weight().to(dtype).to(device)
 
 
-def _find_lora_layers(model: Any) -> dict[str, Any]:
+def find_lora_layers(model: Any) -> dict[str, Any]:
     """Return the layers that have an adapter, by name."""
     return {name: module for name, module in model.named_modules() if hasattr(module, "lora_A")}
 
@@ -171,10 +171,10 @@ class LoraAdapter:
                 fix=t("Layers are {names}.", ", ".join(linear_names)),
             ) from error
         if has_full_names:  # peft shortens the names to their last parts, which would match the experts on loading
-            self.peft.peft_config["default"].target_modules = set(_find_lora_layers(model))
+            self.peft.peft_config["default"].target_modules = set(find_lora_layers(model))
         untie_adapted_embeddings(model)
         require_untied_targets(model, "lora.targets")
-        self.layers = list(_find_lora_layers(model).values())
+        self.layers = list(find_lora_layers(model).values())
         for layer in self.layers:
             layer.forward = partial(_forward, layer)
             layer.adapter_is_off = False

@@ -25,6 +25,7 @@ from preftune.models.cpu.layers import use_memory_efficient_layers
 from preftune.models.encoder import EncoderRewardModel
 from preftune.models.encoder_io import choose_trainable_weights, open_encoder_reward_model
 from preftune.models.fused import enable_fused_kernels
+from preftune.models.half_precision import upcast_unusable_weights
 from preftune.models.layout import HIDDEN_STATE_TOLERANCE, choose_layout, make_probe_records
 from preftune.models.load import (
     ModelSource,
@@ -97,8 +98,9 @@ def open_reward_model(
         _override_scoring(source, encoder, scoring)
         _prepare_encoder(encoder, lora, recompute_activations, frozen)
         return encoder.to(device)
+    frozen_in = compute if frozen or lora is not None else None
     if is_reward_model(source):
-        classifier = load_classifier(source, label=label)
+        classifier = load_classifier(source, label=label, frozen_in=frozen_in)
         reward = RewardModel(classifier, head=find_score_head(classifier)[1], compute=compute)
         _override_scoring(source, reward, scoring)
     elif new_head is None:
@@ -108,7 +110,6 @@ def open_reward_model(
             fix="Train one with `preftune train reward`.",
         )
     else:
-        frozen_in = compute if frozen or lora is not None else None
         inner = load_causal_lm(_choose_reward_backbone(source), frozen_in=frozen_in)
         output = inner.get_output_embeddings()
         if output is not None and output.weight is not inner.get_input_embeddings().weight and not language_head:
@@ -171,6 +172,7 @@ def _prepare_model(
             quantise_to_nf4(model.hf, compute, (head, model.hf.get_output_embeddings()))
         freeze_model(model.hf, compute, head)
     model.to(device)
+    upcast_unusable_weights(model, model.backbone.compute)
     set_dequantisation_dtype(model, model.backbone.compute)
     with _refusing_unknown_architectures(model.hf):
         _require_causal(model)

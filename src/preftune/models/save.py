@@ -31,20 +31,26 @@ from preftune.utils.durable import apply_default_permissions, sync_directory, sy
 
 
 def save_model(
-    model: LanguageModel | RewardModel, tokenizer: ChatTokenizer, path: Path, *, served: torch.dtype | None = None
+    model: LanguageModel | RewardModel,
+    tokenizer: ChatTokenizer,
+    path: Path,
+    *,
+    served: torch.dtype | None = None,
+    adapted: bool = True,
 ) -> None:
     """Write the model atomically as a Hugging Face folder, which `transformers` loads with equal outputs.
 
     A LoRA adapter is merged into the written weights, and also written to `adapter/`. Weights get the dtype that they
     had in the starting model's files. For a server that computes in the dtype `served` and reads them immediately, only
-    merged weights are written, in that dtype, and without fsync. The model in memory is not changed.
+    merged weights are written, in that dtype, and without fsync; with `adapted` False, the server gets the base model
+    instead. The model in memory is not changed.
     """
     temporary = path.with_name(f".tmp-{path.name}")
     shutil.rmtree(temporary, ignore_errors=True)
     try:
         temporary.mkdir(parents=True)
         with silence_transformers():
-            _write_model_files(model, tokenizer, temporary, path, served)
+            _write_model_files(model, tokenizer, temporary, path, served, adapted)
         for weights in temporary.rglob("*.safetensors"):
             apply_default_permissions(weights)
         if served is None:
@@ -73,6 +79,7 @@ def _write_model_files(
     path: Path,
     final_path: Path,
     served: torch.dtype | None,
+    adapted: bool,
 ) -> None:
     """Write everything to `path`, which will be renamed to `final_path`."""
     if isinstance(model, EncoderRewardModel):
@@ -94,7 +101,7 @@ def _write_model_files(
         if served is None:
             state = round_stochastically(merged_state_dict(model.hf), dtype, _fp32_name_fragments(model.hf))
         else:
-            state = _state_dict_for_server(model.hf, served)
+            state = _state_dict_for_server(model.hf, served, adapted)
         model.hf.save_pretrained(path, state_dict=state)
     finally:
         model.hf.config = config
@@ -120,10 +127,10 @@ def _save_turn_ends(model: Any, tokenizer: ChatTokenizer, path: Path) -> None:
     settings.save_pretrained(path)
 
 
-def _state_dict_for_server(model: Any, dtype: torch.dtype) -> dict[str, Tensor]:
+def _state_dict_for_server(model: Any, dtype: torch.dtype, adapted: bool) -> dict[str, Tensor]:
     """Return the merged weights on the CPU, with matrices rounded to `dtype` as a server would. Ties are kept."""
     by_storage: dict[tuple[int, torch.Size], Tensor] = {}
-    state = merged_state_dict(model, dtype)
+    state = merged_state_dict(model, dtype, adapted=adapted)
     for name, tensor in state.items():
         if (
             tensor.dim() > 1

@@ -72,6 +72,19 @@ def compute_response_logps(
     return compute_token_values(model, records)
 
 
+def compute_probe_logps(model: LanguageModel, probe_ids: Sequence[int]) -> np.ndarray:
+    """Return the log-probabilities of the probe text's tokens after the first, as far as the model can read them.
+
+    The model runs in fp32: in bf16, a negligible step changes its rounding by as much as the server's noise, and an
+    unmerged adapter rounds differently from a merged one. It uses the architecture's attention, because FlexAttention's
+    fp32 kernel needs more shared memory than an RTX 4090 has.
+    """
+    first, *rest = probe_ids[: model.backbone.max_positions]
+    with model.backbone.compute_in_fp32(), model.backbone.unpacked():
+        (logps,) = compute_response_logps(model, [[first]], [rest])
+    return logps
+
+
 def _make_record(prompt: Sequence[int], response: Sequence[int]) -> TokenizedRecord:
     prompt_ids = np.asarray(prompt, dtype=np.int64)
     response_ids = np.asarray(response, dtype=np.int64)

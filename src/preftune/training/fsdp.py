@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import warnings
 from collections.abc import Callable, Container, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any, TypeVar, cast
 
 import torch
@@ -24,6 +24,7 @@ from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.models.cpu.layers import restore_original_layers
 from preftune.models.fused import enable_fused_kernels
+from preftune.models.layout import describe_padded_fallback, find_attention_kernel_failure
 from preftune.models.policy import Backbone
 from preftune.models.vision import find_non_text_modules
 from preftune.utils.device import get_memory_info
@@ -62,8 +63,7 @@ def load_distributed_model(
         if isinstance(part, PreTrainedModel):  # transformers registers this only in the process that loads a model
             output_capturing._CAN_RECORD_REGISTRY[part] = part._can_record_outputs
     if world.device.type != "cpu":
-        restore_original_layers(structure)
-        enable_fused_kernels(structure, world.device)
+        adapt_to_device(structure, world)
     model = copy.deepcopy(structure)
     sources = {}
     if opened:
@@ -83,6 +83,25 @@ def load_distributed_model(
     _apply_fsdp(model, world, receive)
     setattr(model, "structure", (structure,))  # noqa: B010  (in a tuple, so that it is not registered as a submodule)
     return model
+
+
+def adapt_to_device(structure: nn.Module, world: Processes) -> None:
+    """Choose the kernels of a model that was opened on the CPU, by testing them on each process's device.
+
+    If packed attention fails on any device, all processes use padded rows: they must make the same collective calls.
+    """
+    restore_original_layers(structure)
+    fusion_notices = [notice for notice in world.gather(enable_fused_kernels(structure, world.device)) if notice]
+    for backbone in structure.modules():
+        if not isinstance(backbone, Backbone):
+            continue
+        backbone.notices += fusion_notices[:1]
+        if not backbone.packed:
+            continue
+        reasons = [reason for reason in world.gather(find_attention_kernel_failure(backbone, world.device)) if reason]
+        if reasons:
+            backbone.use_packed(False)
+            backbone.notices.append(describe_padded_fallback(backbone, reasons[0]))
 
 
 def _apply_fsdp(model: nn.Module, world: Processes, receive: Callable[[nn.Parameter], Tensor]) -> None:
@@ -129,6 +148,31 @@ def free_gathered_weights(model: nn.Module) -> None:
     """Free the gathered weights left by a forward pass without backward. They would hide updates of the shards."""
     if isinstance(model, FSDPModule):
         model.reshard()
+
+
+@contextmanager
+def upcast_gathered_layers(model: nn.Module) -> Iterator[None]:
+    """Cast each layer of a sharded model to fp32 while it runs. FSDP gathers layers in the compute dtype."""
+    gathered: list[tuple[nn.Module, str, Any]] = []
+
+    def upcast(layer: nn.Module, inputs: object) -> None:
+        for module in layer.modules():
+            for name, weight in module._parameters.items():
+                if weight is not None:
+                    gathered.append((module, name, weight))
+                    module._parameters[name] = nn.Parameter(weight.float(), requires_grad=False)
+
+    def restore(layer: nn.Module, inputs: object, output: object) -> None:
+        while gathered:
+            module, name, weight = gathered.pop()
+            module._parameters[name] = weight
+
+    with ExitStack() as hooks:
+        for layer in model.modules():
+            if is_sharded(layer) and layer is not model:  # these hooks run between FSDP's gather and its release
+                hooks.enter_context(layer.register_forward_pre_hook(upcast))
+                hooks.enter_context(layer.register_forward_hook(restore, prepend=True, always_call=True))
+        yield
 
 
 def gather_full_model(model: M, *, everywhere: bool = False, to_sample: bool = False) -> M | None:

@@ -10,6 +10,7 @@ import importlib.util
 import weakref
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
+from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import flop_registry
 
 from preftune.config.online import OnlineConfig
@@ -119,6 +121,7 @@ def estimate_memory(
         config.model,
         adapter,
         config.gradient_checkpointing,
+        config.offloads_activations,
         config.sequence_parallel,
         config.frozen,
         collate(tokenized).layout,
@@ -170,7 +173,7 @@ def estimate_memory(
 
 
 def _optimizer_bytes_per_weight(config: RunConfig) -> float:
-    if config.offload == "optimizer":
+    if config.offloads_optimizer:
         return 0.0
     if config.optimizer == "adamw_8bit":
         return ADAM_8BIT_BYTES
@@ -269,6 +272,8 @@ def _trace_microbatch(
             frozen=config.frozen,
         )
         model.backbone.proven = True  # image handling cannot be verified with fake tensors
+        if config.offloads_activations and not on_cpu:
+            model.hf._set_gradient_checkpointing(gradient_checkpointing_func=_checkpoint_with_offload_stub)
         with mode:
             _place_on_cpu(model)
             if on_cpu:
@@ -382,6 +387,16 @@ class AllocationTracker(TorchDispatchMode):
 
 
 # --- stubs that save the same tensors for backward as the fast kernels, without computing anything ---
+
+
+def _checkpoint_with_offload_stub(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Checkpoint a layer whose inputs leave the device until the backward pass."""
+
+    def pack(tensor: Tensor) -> Callable[[], Tensor]:
+        return partial(tensor.new_empty(0).new_empty, tensor.shape)
+
+    with torch.autograd.graph.saved_tensors_hooks(pack, lambda allocate: allocate()):
+        return checkpoint(function, *args, use_reentrant=False, **kwargs)
 
 
 class _AttentionStub(torch.autograd.Function):

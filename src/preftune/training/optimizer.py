@@ -199,7 +199,7 @@ def make_optimizer_from_config(
         eps=config.eps,
         lr_scale=lr_scale,
         packed=config.optimizer == "adamw_8bit",
-        offload=config.offload == "optimizer",
+        offload=config.offloads_optimizer,
     )
 
 

@@ -233,16 +233,33 @@ def _iter_memory_savings(config: RunConfig, machine: Machine) -> Iterator[dict[s
             with suppress(UserError):
                 require_sequence_parallel_support(load.locate_model(config.model), processes)
                 yield {**change, "sequence_parallel": processes}
-    if machine.processes == 1 and config.optimizer == "adamw" and config.offload == "none":
-        if machine.device not in ("cpu", "mps"):
-            yield {**change, "offload": "optimizer"}
+    yield from _with_activation_offload(change, config, machine)
+    if machine.processes == 1 and config.optimizer == "adamw" and not config.offloads_optimizer:
+        if _can_offload(machine):
+            yield {**change, "offload": "all" if config.offloads_activations else "optimizer"}
+            yield {**change, "offload": "all"}
         yield {**change, "optimizer": "adamw_8bit"}
     checkpointing = {key: value for key, value in change.items() if key == "gradient_checkpointing"}
     lora = config.lora or LoraConfig.model_validate({})
     if config.lora is None:
         yield {**checkpointing, "lora": lora}
+        yield from _with_activation_offload({**checkpointing, "lora": lora}, config, machine)
     if config.lora is None or config.lora.base == "auto":
-        yield {**checkpointing, "lora": lora.model_copy(update={"base": "nf4"})}
+        quantized = {**checkpointing, "lora": lora.model_copy(update={"base": "nf4"})}
+        yield quantized
+        yield from _with_activation_offload(quantized, config, machine)
+
+
+def _can_offload(machine: Machine) -> bool:
+    """Return whether the device has memory of its own, apart from the CPU's."""
+    return machine.device not in ("cpu", "mps")
+
+
+def _with_activation_offload(change: Mapping[str, Any], config: RunConfig, machine: Machine) -> list[dict[str, Any]]:
+    """Return the change with activation offloading added, or nothing if that is impossible or already on."""
+    if not _can_offload(machine) or config.offloads_activations:
+        return []
+    return [{**change, "offload": "all" if config.offloads_optimizer else "activations"}]
 
 
 def advise_after_oom(config: RunConfig) -> str:

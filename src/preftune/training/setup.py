@@ -31,6 +31,7 @@ from preftune.models.open import open_policy, open_reward_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.vision import verify_image_packing
 from preftune.runs.resume import ResumeState
+from preftune.training.activation_offload import enable_activation_offload, require_offload_device
 from preftune.training.data_validation import read_method_records
 from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Learner
@@ -221,6 +222,7 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
     loss = method.loss
     uses_reference = method.reference(config.method)
     validate_loss_settings(loss, config, uses_reference)
+    require_offload_device(config, world.device)
     resume = resume or ResumeState.read(config)
     train_read, held_read, notices = read_method_records(method, config, resume)
     source, tokenizer = locate_model_and_tokenizer(config, resume)
@@ -248,6 +250,8 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
     model = load_distributed_model(
         open_verified, world, config.shard, lambda: lora_replica_fits(config, compute, world.device)
     )
+    if config.offloads_activations:
+        enable_activation_offload(model)
     notices += [
         *tokenizer.describe_prompt_handling(train_read.examples),
         *template_notices,

@@ -58,7 +58,13 @@ class CheckpointEvaluator:
         rollout = manifest.config["rollout"]
         changes = {
             "gold": parse_judge_config(gold).model_dump(mode="json"),
-            "rollout": {**rollout, "eval_n": n, "eval_temperature": rollout["temperature"], "asynchronous": False},
+            "rollout": {
+                **rollout,
+                "eval_n": n,
+                "eval_temperature": rollout["temperature"],
+                "asynchronous": False,
+                "max_staleness": None,
+            },
             "reference_sync": None,
             "average": None,
             "watch_reference": True,

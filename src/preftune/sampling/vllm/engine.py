@@ -8,10 +8,12 @@ from __future__ import annotations
 import hashlib
 import itertools
 import queue
+import secrets
 import shutil
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Self
 
@@ -26,9 +28,10 @@ from preftune.errors import UserError
 from preftune.language import t
 from preftune.models.policy import LanguageModel
 from preftune.models.save import iter_merged_layer_weights, save_model
-from preftune.sampling.agreement import PROBE_TEXT, LogpAgreement, WeightSyncChecker, compute_response_logps
+from preftune.sampling.agreement import PROBE_TEXT, LogpAgreement, WeightSyncChecker, compute_probe_logps
 from preftune.sampling.samples import PromptIds, ResponseRequest, Sample, resolve_response_indices
 from preftune.sampling.sampling import SamplingParams, find_stop_string
+from preftune.sampling.vllm.adapters import perturb_adapter, write_adapter
 from preftune.sampling.vllm.service import VllmClient
 from preftune.utils.durable import explain_io_errors
 
@@ -41,7 +44,8 @@ class VllmSampler:
 
     `turn_ends` are the end-of-turn token ids; stop strings need `decode`. With `config.addresses`, one or more external
     servers share the work. Use it as a context manager, or call `start` and `close`. The first request waits until the
-    servers respond. `seen` holds the first few prompts and their samples.
+    servers respond. `seen` holds the first few prompts and their samples. With `continuous`, weights may be updated
+    while other threads sample.
     """
 
     def __init__(
@@ -54,7 +58,9 @@ class VllmSampler:
         compute: torch.dtype = torch.bfloat16,
         cache_bytes: int = 2 * 2**30,
         say: Callable[[str], None] = lambda line: None,
+        continuous: bool = False,
     ) -> None:
+        self.continuous = continuous
         self.config = config
         self.turn_ends = turn_ends
         self.decode = decode
@@ -64,6 +70,9 @@ class VllmSampler:
         self.seen: list[tuple[Sequence[int], Sample]] = []
         self._weights = [WeightSyncChecker(compute) for _ in self.services]
         self._written: Path | None = None
+        self._adapter_folders: set[Path] = set()
+        # One queue for all callers, so that `parallel` holds and older requests are served first.
+        self._threads = ThreadPoolExecutor(config.parallel * len(self.services), thread_name_prefix="vllm")
 
     def __enter__(self) -> Self:
         self.start()
@@ -87,7 +96,12 @@ class VllmSampler:
         for service in self.services:
             service.model = folder
         self.start()
-        return self.verify_weights(model, tokenizer)
+        if self.config.weights != "adapter":
+            return self.verify_weights(model, tokenizer)
+        self.push(model, tokenizer, scratch)
+        with perturb_adapter(model.hf):
+            self.push(model, tokenizer, scratch)
+        return self.push(model, tokenizer, scratch)
 
     def close(self) -> None:
         """Stop the server unless it is external."""
@@ -118,10 +132,11 @@ class VllmSampler:
         jobs = [(i, number) for i in longest_first for number in requested[i]]
         leaving = threading.Event()
         finished = queue.SimpleQueue[Future[Sample | None]]()
-        threads = ThreadPoolExecutor(self.config.parallel * len(self.services), thread_name_prefix="vllm")
+        futures = []
         try:
             for (i, number), service in zip(jobs, itertools.cycle(self.services)):
-                future = threads.submit(self._sample, service, i, number, prompts[i], sampling, seed, leaving)
+                future = self._threads.submit(self._sample, service, i, number, prompts[i], sampling, seed, leaving)
+                futures.append(future)
                 future.add_done_callback(finished.put)
             remaining = len(jobs)
             while remaining and not should_stop():
@@ -136,7 +151,7 @@ class VllmSampler:
                 yield sample
         finally:
             leaving.set()
-            threads.shutdown(cancel_futures=True)
+            wait([future for future in futures if not future.cancel()])
 
     def _validate_request(
         self, prompts: PromptIds, requested: Sequence[Sequence[int]], sampling: SamplingParams
@@ -234,41 +249,79 @@ class VllmSampler:
     # --- weight sync ---
 
     def serve(self, folder: str) -> None:
-        """Serve the weights in `folder` from now on. No request may be in flight."""
-        for service in self.services:
-            service.serve(folder)
+        """Serve the weights in `folder` from now on."""
+        with self._pause():
+            for service in self.services:
+                service.serve(folder)
 
-    def push(self, model: LanguageModel, tokenizer: ChatTokenizer, scratch: Path | None = None) -> LogpAgreement:
+    def push(
+        self,
+        model: LanguageModel,
+        tokenizer: ChatTokenizer,
+        scratch: Path | None = None,
+        probe_logps: np.ndarray | None = None,
+    ) -> LogpAgreement:
         """Sync the model's weights to the servers, from the GPU or through a folder in `scratch`, and verify them.
 
-        Returns the agreement on the probe text. If a server that was started here fails the check, it is restarted from
-        the folder, now and at every later sync. Raises UserError if that fails too. No request may be in flight.
+        Returns the agreement on the probe text; `probe_logps` is as in `verify_weights`. Raises UserError if the
+        servers do not get the weights. No request may be in flight, unless the sampler is `continuous`.
         """
         if self.config.weights in ("nccl", "ipc"):
+            self._push_from_gpu(model, tokenizer, scratch)
+            return self.verify_weights(model, tokenizer, probe_logps)
+        child = self.services[0].child
+        if scratch is None and child is not None:
+            scratch = child.folder
+        if scratch is None:
+            raise ValueError("a server that runs already needs a `scratch` folder that it can read too")
+        if self.config.weights == "adapter":
+            self._push_adapter(model, scratch)
+            return self.verify_weights(model, tokenizer, probe_logps)
+        return self._push_folder(model, tokenizer, scratch, probe_logps)
+
+    def _push_from_gpu(self, model: LanguageModel, tokenizer: ChatTokenizer, scratch: Path | None) -> None:
+        with self._pause():
             for service in self.services:
                 service.receive(iter_merged_layer_weights(model.hf, self.compute), self.compute)
                 if scratch is not None and service.child is not None:
                     service.write = lambda: str(self.write(model, tokenizer, scratch).resolve())
-            return self.verify_weights(model, tokenizer)
-        child = self.services[0].child
-        if scratch is not None:
-            folder = self.write(model, tokenizer, scratch)
-        elif child is not None:
-            folder = self.write(model, tokenizer, child.folder)
-        else:
-            raise ValueError("a server that runs already needs a `scratch` folder that it can read too")
-        self.serve(str(folder.resolve()))
+
+    def _push_adapter(self, model: LanguageModel, scratch: Path) -> None:
+        # A new name for each version: vLLM's prefix cache then keeps their keys and values apart.
+        folder = scratch / f"adapter-{secrets.token_hex(6)}"
+        with explain_io_errors("writing the weights for vLLM", folder):
+            write_adapter(model.hf, folder, self.compute)
+        for service in self.services:
+            service.serve_adapter(folder)
+        loaded = {version for service in self.services for version in service.adapters.folders}
+        for unloaded in self._adapter_folders - loaded:
+            shutil.rmtree(unloaded)
+        self._adapter_folders = loaded
+
+    def _push_folder(
+        self, model: LanguageModel, tokenizer: ChatTokenizer, scratch: Path, probe_logps: np.ndarray | None
+    ) -> LogpAgreement:
+        """Send the weights as files. A server of ours that fails the check is restarted, now and at each later sync."""
+        folder = str(self.write(model, tokenizer, scratch).resolve())
+        self.serve(folder)
         try:
-            result = self.verify_weights(model, tokenizer)
+            return self.verify_weights(model, tokenizer, probe_logps)
         except UserError as error:
             service = self.services[0]
-            if child is None or not service.reloads:
+            if service.child is None or not service.reloads:
                 raise
             service.reloads = False
             service.say(t("{what}; it is started again for them", error.what))
-            self.serve(str(folder.resolve()))
-            result = self.verify_weights(model, tokenizer)
-        return result
+        self.serve(folder)
+        return self.verify_weights(model, tokenizer, probe_logps)
+
+    @contextmanager
+    def _pause(self) -> Iterator[None]:
+        """Pause the servers during the block, if other threads may be sampling."""
+        with ExitStack() as pauses:
+            for service in self.services if self.continuous else ():
+                pauses.enter_context(service.paused())
+            yield
 
     def use_files(self) -> None:
         """Send new weights as files from now on."""
@@ -284,22 +337,24 @@ class VllmSampler:
             # The server has already loaded them, and after a crash it restarts from the new folder.
             shutil.rmtree(self._written)
         with explain_io_errors("writing the weights for vLLM", folder):
-            save_model(model, tokenizer, folder, served=self.compute)
+            save_model(model, tokenizer, folder, served=self.compute, adapted=self.config.weights != "adapter")
         self._written = folder
         return folder
 
-    def verify_weights(self, model: LanguageModel, tokenizer: ChatTokenizer) -> LogpAgreement:
+    def verify_weights(
+        self, model: LanguageModel, tokenizer: ChatTokenizer, probe_logps: np.ndarray | None = None
+    ) -> LogpAgreement:
         """Verify the served weights on the probe text, and return the worst server's agreement with `model`.
 
-        Raises UserError if a server has other weights. The model runs in fp32: in bf16, a negligible step changes its
-        rounding by as much as the server's noise, and an unmerged adapter rounds differently from a merged one.
+        `probe_logps` is the model's `compute_probe_logps`, if known. Raises UserError if a server has other weights.
         """
         for service in self.services:
             service.ready()
-        first, *rest = tokenizer.encode_prompt(PROBE_TEXT)
-        rest = rest[: self.window - 2]
-        with model.backbone.compute_in_fp32():
-            (trainer_logps,) = compute_response_logps(model, [[first]], [rest])
+        probe_ids = tokenizer.encode_prompt(PROBE_TEXT)
+        if probe_logps is None:
+            probe_logps = compute_probe_logps(model, probe_ids[: self.window - 1])
+        trainer_logps = probe_logps[: self.window - 2]
+        first, *rest = probe_ids[: len(trainer_logps) + 1]
         results = []
         for service, checker in zip(self.services, self._weights, strict=True):
             served = service.score([first], rest)

@@ -174,6 +174,8 @@ class VllmProcess:
             if name not in EXCLUDED_ENV_VARS and not name.startswith("TORCHELASTIC_")
         }
         env |= {"VLLM_NO_USAGE_STATS": "1", "DO_NOT_TRACK": "1", "VLLM_DO_NOT_TRACK": "1", "VLLM_SERVER_DEV_MODE": "1"}
+        if self.config.weights == "adapter":
+            env["VLLM_ALLOW_RUNTIME_LORA_UPDATING"] = "1"
         env.setdefault("VLLM_CPU_KVCACHE_SPACE", str(max(1, round(self.cache_bytes / 2**30))))
         env["PYTHONPATH"] = str(self.modules)
         return env

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -14,6 +16,7 @@ from torch import Tensor
 from preftune.config.rollout import VllmConfig
 from preftune.errors import UserError
 from preftune.language import t
+from preftune.sampling.vllm.adapters import ServedAdapters
 from preftune.sampling.vllm.server import VllmProcess, wait_until
 from preftune.sampling.vllm.transfer import IpcWeightSender, NcclWeightSender
 from preftune.utils.http import HttpClient, RequestFailed, RequestTimedOut, extract_error_message
@@ -55,6 +58,8 @@ class VllmClient:
         """Whether the server can reload weights while running; otherwise it is restarted with them."""
         self.write: Callable[[], str] | None = None
         """Saves weights that were sent from GPU memory to a folder, in case the server has to be restarted."""
+        self.adapters = ServedAdapters(self.caller, self.where, config.timeout)
+        self._paused = False
         self._sleeping = False
         self._weights_replaced = False
         self._transfer: NcclWeightSender | None = None
@@ -72,7 +77,9 @@ class VllmClient:
 
     def close(self) -> None:
         """Stop the server unless it is external."""
-        if self.child is not None:
+        if self.child is None:
+            self.adapters.clear()
+        else:
             self.child.close()
 
     def ready(self, should_stop: Callable[[], bool] = lambda: False) -> bool:
@@ -194,7 +201,8 @@ class VllmClient:
                 return None
             starts = self._starts
             try:
-                choice = self._request_completion(body, leaving)
+                with self.adapters.use_latest() as adapter:
+                    choice = self._request_completion(body, leaving, adapter)
                 self._crashes = 0
                 return choice
             except RequestFailed as error:
@@ -261,8 +269,12 @@ class VllmClient:
                 t("the server does not tell its tokens: status {status} to /tokenize", status), where=self.where
             ) from None
 
-    def _request_completion(self, body: dict[str, Any], leaving: threading.Event) -> dict[str, Any]:
-        """Make one attempt and validate the reply. Raises Unreached if a retry may help, otherwise UserError."""
+    def _request_completion(
+        self, body: dict[str, Any], leaving: threading.Event, adapter: Path | None = None
+    ) -> dict[str, Any]:
+        """Make one attempt and validate the reply. Raises RequestFailed if a retry may help, otherwise UserError."""
+        if adapter is not None:
+            body = body | {"model": adapter.name}
         chat = "messages" in body
         path = "/v1/completions"
         request = body
@@ -271,6 +283,8 @@ class VllmClient:
             request = {name: value for name, value in body.items() if name != "prompt"}
             request |= {"logprobs": True, "top_logprobs": 0}
         status, answer = self.caller.ask(path, request, timeout=self.config.timeout, leaving=leaving)
+        if status == 404 and adapter is not None:  # a restarted server has lost its adapters
+            raise RequestFailed(self.adapters.load(adapter) or extract_error_message(answer))
         if status >= 500 or status in RETRYABLE_STATUSES:
             raise RequestFailed(t("status {status}: {answer}", status, extract_error_message(answer)))
         if status != 200:
@@ -309,9 +323,13 @@ class VllmClient:
     # --- sleep mode, for a GPU shared with the trainer ---
 
     def sleep(self) -> None:
-        """Release GPU memory until `wake`, after which weights must be sent again. No request may be in flight."""
+        """Release GPU memory until `wake`, after which weights must be sent again. No request may be in flight.
+
+        A base model below an adapter is moved to CPU memory instead of being dropped.
+        """
         if not self._sleeping:
-            self._post_sleep_request("/sleep?level=2")
+            level = 1 if self.config.weights == "adapter" else 2
+            self._post_sleep_request(f"/sleep?level={level}")
             self._sleeping = True
 
     def wake(self) -> None:
@@ -342,8 +360,35 @@ class VllmClient:
 
     # --- weight sync ---
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Freeze the requests in flight while the weights are replaced. They then continue with the new weights."""
+        self.ready()
+        self._wait_until_healthy(threading.Event())
+        try:
+            status, answer = self.caller.ask("/pause?mode=keep&clear_cache=false", {}, timeout=self.config.timeout)
+            reason = "" if status == 200 else t("status {status}: {answer}", status, extract_error_message(answer))
+        except RequestFailed as error:
+            reason = str(error)
+        if reason:
+            fix = "Start it with VLLM_SERVER_DEV_MODE=1 in its environment, or leave rollout.max_staleness out."
+            raise UserError(t("the vLLM server does not pause ({reason})", reason), where=self.where, fix=fix)
+        self._paused = True
+        try:
+            yield
+        finally:
+            self._paused = False
+            with suppress(RequestFailed):  # a server that has crashed restarts unpaused
+                self.caller.ask("/resume", {}, timeout=self.config.timeout)
+
+    def serve_adapter(self, folder: Path) -> None:
+        """Use the adapter in `folder` for all further requests. Those in flight finish with their adapter."""
+        self.ready()
+        self._wait_until_healthy(threading.Event())
+        self.adapters.add(folder)
+
     def serve(self, model: str) -> None:
-        """Load the weights in the folder `model` and reset the caches. No request may be in flight."""
+        """Load the weights in the folder `model` and reset the caches. Requests in flight must be `paused`."""
         self.ready()
         reason = self._reload(model) if self.reloads else ""
         self.model = model
@@ -365,7 +410,7 @@ class VllmClient:
         self._wait_until_healthy(threading.Event())
 
     def receive(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
-        """Send weights with Hugging Face names over NCCL or CUDA IPC. No request may be in flight."""
+        """Send weights with Hugging Face names over NCCL or CUDA IPC. Requests in flight must be `paused`."""
         self.ready()
         transfer_class = IpcWeightSender if self.config.weights == "ipc" else NcclWeightSender
         self._transfer = self._transfer or transfer_class(self.caller, self.where, self.config.timeout)
@@ -384,11 +429,14 @@ class VllmClient:
 
         Retries, because vLLM refuses while it still holds the cache blocks of a response that has just finished.
         """
+        path = "/reset_prefix_cache"
+        if self._paused:  # the frozen requests recompute their keys and values with the new weights
+            path += "?reset_running_requests=true"
         reason = ""
         for attempt in range(MAX_CACHE_RESETS):
             time.sleep(0.05 * 2**attempt if attempt else 0)
             try:
-                status, answer = self.caller.ask("/reset_prefix_cache", {}, timeout=self.config.timeout)
+                status, answer = self.caller.ask(path, {}, timeout=self.config.timeout)
             except RequestFailed as error:
                 return str(error)
             if status == 200 and isinstance(answer, dict) and answer.get("success") is True:

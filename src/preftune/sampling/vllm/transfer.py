@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import base64
 import os
+import re
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -25,6 +27,15 @@ NCCL_SETUP_HINT = (
     """Start it with VLLM_SERVER_DEV_MODE=1 and --weight-transfer-config '{"backend": "nccl"}', """
     "or set rollout.vllm.weights to folder."
 )
+NCCL_PACKAGE_PATTERN = re.compile(r"^nvidia[-_]nccl[-_]cu\d+==(\d+\.\d+\.\d+)", re.MULTILINE)
+"""Matches NCCL's version in the output of `pip list --format=freeze`."""
+
+
+def get_nccl_version() -> str | None:
+    """Return the version of this process's NCCL, or None if it has none."""
+    if not torch.cuda.is_available() or not dist.is_nccl_available():
+        return None
+    return ".".join(map(str, torch.cuda.nccl.version()[:3]))
 
 
 class NcclGroup:
@@ -68,6 +79,7 @@ class NcclWeightSender:
         self._connect()
 
     def _connect(self) -> None:
+        self._require_same_nccl_version()
         self._request("/shutdown_weight_transfer_engine", {})  # left over from a previous run
         size = 1 + int(self._request("/get_world_size")["world_size"])
         self._group = NcclGroup(size)
@@ -76,6 +88,21 @@ class NcclWeightSender:
             return {"init_info": {**self._group.get_join_info(), "rank_offset": 1, "world_size": size, "packed": False}}
 
         self._request_with_collective("/init_weight_transfer_engine", make_body, self._group.join)
+
+    def _require_same_nccl_version(self) -> None:
+        """Raise UserError if the server reports another NCCL version: NCCL refuses to form such a group."""
+        ours = get_nccl_version()
+        if ours is None:
+            return
+        try:
+            packages = str(self._request("/server_info")["system_env"]["pip_packages"])
+        except (UserError, KeyError, TypeError):  # not every vLLM reports its packages
+            return
+        theirs = NCCL_PACKAGE_PATTERN.findall(packages)
+        if theirs and ours not in theirs:
+            what = t("vLLM has NCCL {theirs} and the trainer has NCCL {ours}, so they cannot connect", theirs[0], ours)
+            fix = "Install the same PyTorch version in both environments, or set rollout.vllm.weights to folder."
+            raise UserError(what, where=self._where, fix=fix)
 
     def send(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
         """Replace the server's weights with these, which have Hugging Face names. Matrices are sent as `dtype`.
@@ -145,10 +172,21 @@ class IpcWeightSender(NcclWeightSender):
         self._request("/init_weight_transfer_engine", {"init_info": {"packed": False}})
 
     def send(self, parts: Iterable[Mapping[str, Tensor]], dtype: torch.dtype) -> None:
-        """Send the weights like `Transfer.send`, then free the buffer."""
+        """Send the weights like `NcclWeightSender.send`, then free the buffer in both processes."""
         self._shared = torch.empty(0), {}
-        super().send(parts, dtype)
+        try:
+            super().send(parts, dtype)
+        except UserError:
+            with suppress(UserError):  # the server may be gone
+                self._release()
+            raise
+        self._release()
+
+    def _release(self) -> None:
         del self._shared
+        self._request("/collective_rpc", {"method": "preftune_release"})
+        if torch.cuda.is_available():
+            torch.cuda.ipc_collect()
 
     def _send_part(self, tensors: Mapping[str, Tensor], dtypes: Sequence[torch.dtype]) -> None:
         sizes = [tensor.numel() * dtype.itemsize for tensor, dtype in zip(tensors.values(), dtypes, strict=True)]

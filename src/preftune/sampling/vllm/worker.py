@@ -20,9 +20,19 @@ class Reload:
 
     def preftune_take(self: Any, key: dict[str, Any], described: dict[str, Any]) -> None:
         """Load weights from a CUDA IPC buffer of the trainer. vLLM's API for this changes too often to rely on."""
-        self.model_runner.get_model().load_weights(split_weights(shared_tensor(key, self.device.index), **described))
+        # PyTorch pairs one export with one release. Opening a buffer twice would release it twice, and its unsigned
+        # reference count would then never let the trainer free it.
+        if getattr(self, "_preftune_key", None) != key:
+            self._preftune_buffer = shared_tensor(key, self.device.index)
+            self._preftune_key = key
+        self.model_runner.get_model().load_weights(split_weights(self._preftune_buffer, **described))
         if torch.cuda.is_available():
             torch.cuda.synchronize()
+
+    def preftune_release(self: Any) -> None:
+        """Close the trainer's buffer at the end of a weight update."""
+        self._preftune_buffer = None
+        self._preftune_key = None
 
 
 def shared_tensor(key: dict[str, Any], device: int | None) -> torch.Tensor:

@@ -158,7 +158,7 @@ class OnlineState:
         step.metrics.update(
             {f"coefficient_{name}": value for name, value in self.coefficients.items() if name != "value"}
         )
-        self.drawn = self.began if config.rollout.asynchronous else done
+        self.drawn = self.began if config.rollout.one_rollout_ahead else done
         self.rollout += 1
         self.made = 0
         self.began = done

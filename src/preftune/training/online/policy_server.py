@@ -6,9 +6,12 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import numpy as np
 import torch
 from rich.console import Console
 
@@ -19,9 +22,12 @@ from preftune.distributed.world import Processes
 from preftune.errors import UserError
 from preftune.language import t
 from preftune.models.policy import LanguageModel
+from preftune.sampling.agreement import PROBE_TEXT, compute_probe_logps
 from preftune.sampling.engine import choose_cache_bytes
 from preftune.sampling.vllm import launch
+from preftune.sampling.vllm.adapters import build_lora_arguments, can_serve_adapter
 from preftune.sampling.vllm.engine import VllmSampler
+from preftune.training.fsdp import free_gathered_weights, is_sharded, upcast_gathered_layers
 from preftune.training.memory import estimate_memory, make_typical_records
 from preftune.utils.device import CPU
 
@@ -74,6 +80,22 @@ class PolicyServer:
         self._server: VllmSampler | None = None
         self._step: int | None = None
         self._sleeps = False
+        self._probe_logps: np.ndarray | None = None
+
+    @contextmanager
+    def probe_sharded(self, policy: LanguageModel) -> Iterator[None]:
+        """Score the probe text with a sharded policy, for the weight updates in the block. All processes must call it.
+
+        Its gathered copy is on the CPU, where that would take half a minute for an 8B model.
+        """
+        if is_sharded(policy):
+            with upcast_gathered_layers(policy):
+                self._probe_logps = compute_probe_logps(policy, self.tokenizer.encode_prompt(PROBE_TEXT))
+            free_gathered_weights(policy)
+        try:
+            yield
+        finally:
+            self._probe_logps = None
 
     def engine(self, policy: LanguageModel, step: int) -> VllmSampler:
         """Return the server, verified to hold the weights of `policy` after `step` steps."""
@@ -83,32 +105,52 @@ class PolicyServer:
         if step != self._step:
             scratch = self._scratch.path if self._scratch else None
             try:
-                server.push(policy, self.tokenizer, scratch)
+                server.push(policy, self.tokenizer, scratch, self._probe_logps)
             except UserError as error:
                 if server.config.weights != "ipc" or self.config.rollout.vllm.weights != "auto":
                     raise
                 self._warn(t("{what}; from now on they are sent as files", error.what))
                 server.use_files()
-                server.push(policy, self.tokenizer, scratch)
+                server.push(policy, self.tokenizer, scratch, self._probe_logps)
             self._step = step
         return server
 
     def _start(self, policy: LanguageModel, step: int) -> VllmSampler:
-        rollout = self.config.rollout
-        vllm = rollout.vllm
-        launches = not vllm.addresses
-        if vllm.weights == "ipc" and self.world.device.type != "cuda":
+        """Start or connect to the server, with the cheapest weight sync that works."""
+        vllm = self.config.rollout.vllm
+        on_gpu = self.world.device.type == "cuda"
+        if vllm.weights == "ipc" and not on_gpu:
             raise UserError("`ipc` needs a GPU", where="rollout.vllm.weights", fix="Set it to folder.")
-        if vllm.weights != "nccl":
+        if vllm.weights == "adapter" and not can_serve_adapter(policy.hf):
+            what = "vLLM loads only adapters of rank 512 or less on a model's inner linear layers"
+            raise UserError(what, where="rollout.vllm.weights", fix="Set it to folder.")
+        if vllm.weights != "auto":
+            return self._open(policy, step, vllm.weights)
+        if vllm.addresses:
+            return self._open(policy, step, "folder")
+        if can_serve_adapter(policy.hf):
+            try:
+                return self._open(policy, step, "adapter")
+            except UserError as error:
+                self.close()
+                if error.where == "vllm.python":  # vLLM is missing, which merged weights would not change
+                    raise
+                self._warn(t("vLLM cannot serve the adapter ({what}); merged weights are sent instead", error.what))
+        return self._open(policy, step, "ipc" if on_gpu else "folder")
+
+    def _open(self, policy: LanguageModel, step: int, weights: str) -> VllmSampler:
+        rollout = self.config.rollout
+        vllm = rollout.vllm.model_copy(update={"weights": weights})
+        launches = not vllm.addresses
+        if weights != "nccl":
             remote = any(urlsplit(url).hostname not in (None, *LOOPBACK_HOSTS) for url in vllm.addresses)
             self._scratch = ScratchFolder(count_weight_bytes(policy), self.config.output if remote else None)
-        if vllm.weights == "auto":
-            shared = launches and self.world.device.type == "cuda"
-            vllm = vllm.model_copy(update={"weights": "ipc" if shared else "folder"})
         if launches:
             # A sharded policy arrives as a copy on the CPU, so the device is passed separately.
             defaults = build_server_arguments(self.config, policy, self.world.device)
             self._sleeps = "--enable-sleep-mode" in defaults
+            if weights == "adapter" and self.config.lora is not None:
+                defaults += build_lora_arguments(self.config.lora.rank, self.config.concurrent_policy_versions)
             vllm = vllm.model_copy(update={"arguments": (*defaults, *vllm.arguments)})  # the user's come last and win
         self._server = server = VllmSampler(
             vllm,
@@ -118,6 +160,7 @@ class PolicyServer:
             compute=policy.backbone.compute,
             cache_bytes=choose_cache_bytes(rollout.cache_gb, CPU),
             say=self._warn,
+            continuous=self.config.concurrent_policy_versions > 1,
         )
         if launches:
             assert self._scratch is not None
@@ -147,6 +190,8 @@ class PolicyServer:
             self._server.close()
         if self._scratch is not None:
             self._scratch.close()
+        self._server = None
+        self._scratch = None
 
 
 SHARED_MEMORY_DIR = Path("/dev/shm")

@@ -32,6 +32,7 @@ from preftune.models.vision import verify_image_packing
 from preftune.runs.job import Job
 from preftune.runs.resume import ResumeState
 from preftune.sampling.samples import Sample
+from preftune.training.activation_offload import enable_activation_offload, require_offload_device
 from preftune.training.check import CheckResult, render_prompt, require_metric
 from preftune.training.data_validation import require_usable_record
 from preftune.training.environments.conversations import Conversation
@@ -79,6 +80,7 @@ class OnlineRun(PreparedRun):
         self.config = config
         self.world = world
         validate_online_settings(method, config)
+        require_offload_device(config, world.device)
         resume = resume or ResumeState.read(config)
         # vLLM reads images only in prompts, not in the later turns of a conversation.
         images = not (config.environment or config.tools) or config.rollout.engine is not EngineName.vllm
@@ -389,6 +391,8 @@ def make_learner(
     actor = load_distributed_model(
         open_actor, world, config.shard, lambda: lora_replica_fits(config, compute, world.device)
     )
+    if config.offloads_activations:
+        enable_activation_offload(actor)
     learner = OnlineLearner(
         policy_gradient.loss(options, config.rollout.max_new_tokens),
         options,

@@ -230,13 +230,13 @@ class RolloutFiles:
                 if not any(folder.iterdir()):
                     folder.rmdir()
 
-    def delete_after(self, number: int, *, asynchronous: bool) -> None:
+    def delete_after(self, number: int, *, asynchronous: bool, ahead: int = 1) -> None:
         """Delete what weights newer than those of rollout `number` produced, since no checkpoint has those weights.
 
-        The next rollout's `asynchronous` samples and their scores are kept, because they come from older weights.
+        The `asynchronous` samples of the next `ahead` rollouts and their scores are kept: they are off-policy anyway.
         """
         for folder in self._folders():
-            if int(folder.name) == number + 1 and asynchronous:
+            if asynchronous and number < int(folder.name) <= number + ahead:
                 for inside in folder.iterdir():
                     if inside.is_dir():
                         shutil.rmtree(inside)

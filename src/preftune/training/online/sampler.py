@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any, cast
 
@@ -46,6 +47,7 @@ class RolloutRequest:
     """A request for `n` responses to each of `prompts`, with the weights after `step` steps, journaled to `path`.
 
     `first` counts the rollout's preceding prompts, so that a prompt that occurs twice gets different responses.
+    `upcoming` are the requests of later rollouts that may already be sampled with these weights.
     """
 
     path: Path
@@ -55,6 +57,7 @@ class RolloutRequest:
     n: int
     sampling: SamplingParams
     first: int = 0
+    upcoming: Sequence[RolloutRequest] = ()
 
 
 @dataclass
@@ -129,10 +132,11 @@ class RolloutSampler:
             self.background.wait()  # an error in one process stops all
             return sample(policy)
 
-        responses = [group for part in self.world.gather_results(sample_local_part) for group in part]
+        with nullcontext() if self.server is None else self.server.probe_sharded(self.policy):
+            parts = self.world.gather_results(sample_local_part)
         if self.server is not None:
             self.server.rest()
-        return responses
+        return [group for part in parts for group in part]
 
     def _local_indices(self, prompts: Sequence[object]) -> range:
         """Return the indices of the prompts that this process samples."""
@@ -151,7 +155,26 @@ class RolloutSampler:
     def _sample(
         self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False
     ) -> list[list[Sample]]:
-        """Sample the responses to each prompt in this process alone. Signals do not interrupt background sampling.
+        """Sample the responses to each prompt in this process alone. Signals do not interrupt background sampling."""
+        open_engine = partial(self._engine, policy, request.step)
+        if background:
+            return self._sample_to_journal(request, open_engine, lambda: False)
+        with self._show_progress(request) as bar:
+            return self._sample_to_journal(request, open_engine, self.should_stop, bar.at if bar else None)
+
+    def _show_progress(self, request: RolloutRequest) -> AbstractContextManager[ProgressMeter | None]:
+        if not request.prompts or not self.console.is_terminal:
+            return nullcontext()
+        return meter(self.console, t("rollout {rollout}", request.rollout), request.n * len(request.prompts), 0)
+
+    def _sample_to_journal(
+        self,
+        request: RolloutRequest,
+        open_engine: Callable[[Sequence[Example]], Sampler],
+        should_stop: Callable[[], bool],
+        on_progress: Callable[[int], object] | None = None,
+    ) -> list[list[Sample]]:
+        """Sample the responses to each prompt, and call `on_progress` with the number of finished ones.
 
         Responses in the journal are not sampled again. They are written in whole batches, because log-probabilities
         round differently next to other responses, and a resumed run must produce the same bytes.
@@ -170,14 +193,10 @@ class RolloutSampler:
             "n": n,
             **vars(sampling),
         }
-        should_stop = (lambda: False) if background else self.should_stop
-        progress: AbstractContextManager[ProgressMeter | None] = nullcontext()
-        if not background and self.console.is_terminal:
-            progress = meter(self.console, t("rollout {rollout}", request.rollout), n * len(prompts), 0)
         batch_size = SAMPLING_BATCH_SIZE if self.world.device.type == "cpu" else 4 * SAMPLING_BATCH_SIZE
         per_part = max(1, batch_size // n)
         responses: list[list[Sample]] = []
-        with Journal(request.path, json.loads(json.dumps(header)), replace=True) as journal, progress as bar:
+        with Journal(request.path, json.loads(json.dumps(header)), replace=True) as journal:
             for start in range(0, len(prompts), per_part):
                 part = range(start, min(start + per_part, len(prompts)))
                 kept = [journal.done.get(str(g), {}) for g in part]
@@ -187,13 +206,13 @@ class RolloutSampler:
                     continue
                 encoded = [self.encoded[prompts[g]] for g in part]
                 numbers = [range(n * (request.first + g), n * (request.first + g + 1)) for g in part]
-                engine = self._engine(policy, request.step, [self.examples[prompts[g]] for g in part])
+                engine = open_engine([self.examples[prompts[g]] for g in part])
                 samples = []
                 for sample in engine.generate(encoded, numbers, sampling, seed, should_stop=should_stop):
                     samples.append(sample)
                     failpoint("rollout.sample")
-                    if bar is not None:
-                        bar.at(n * start + len(samples))
+                    if on_progress is not None:
+                        on_progress(n * start + len(samples))
                 if len(samples) < n * len(part):
                     raise Interrupted
                 samples = [
@@ -214,6 +233,9 @@ class RolloutSampler:
         else:
             size = choose_cache_bytes(self.config.rollout.cache_gb, policy.backbone.device)
             engine = LocalEngine(policy, self.tokenizer.turn_ends, self.tokenizer.decode, size)
+        return self._with_environment(engine, examples)
+
+    def _with_environment(self, engine: Sampler, examples: Sequence[Example]) -> Sampler:
         if self.environment is None:
             return engine
         return ConversationSampler(engine, self.tokenizer, self.environment, examples, self.config.max_length)

@@ -41,6 +41,7 @@ from preftune.training.environments.environment import Environment
 from preftune.training.fsdp import gather_full_model
 from preftune.training.learner import Interrupted, StepResult
 from preftune.training.online import monitor
+from preftune.training.online.continuous import ContinuousSampler
 from preftune.training.online.evaluate import evaluate_policy
 from preftune.training.online.judge import GreedyBaseline, JudgeSet, RolloutScorer, get_score_array
 from preftune.training.online.learner import OnlineLearner
@@ -73,7 +74,10 @@ class OnlineSteps:
         """Alternate between collecting a rollout with the current policy and training on it, until prompts run out."""
         # This can lower `began` in an extended run that had skipped steps at its original end.
         self.phase.began = done - self.phase.made
-        self.files.delete_after(self.phase.rollout, asynchronous=self.config.rollout.asynchronous)
+        settings = self.config.rollout
+        self.files.delete_after(
+            self.phase.rollout, asynchronous=settings.asynchronous, ahead=settings.max_staleness or 1
+        )
         with _judge_errors_interrupt():
             while done < self.total and self.phase.cursor.epoch < self.config.epochs:
                 self._delete_unneeded_rollouts()
@@ -104,7 +108,8 @@ class OnlineSteps:
         while prompts := collector.next_prompts():
             folder = self.files.folder(phase.rollout, collector.attempt)
             with clock("sampling"):
-                samples = self.sampler.sample(self._request(folder / "samples.jsonl", prompts, collector.taken))
+                request = self._request(folder / "samples.jsonl", prompts, collector.taken)
+                samples = self.sampler.sample(replace(request, upcoming=self._upcoming_requests(request)))
             with clock("judging"):
                 collector.add(prompts, self.scorer.judged(folder, [self.prompts[i] for i in prompts], samples))
         greedy = None
@@ -138,6 +143,8 @@ class OnlineSteps:
         self.total = self.order.total
         self.files = RolloutFiles(self.job.output / "rollouts", world)
         encoded = [self.tokenizer.encode_prompt(example.prompt, example.tools) for example in self.prompts]
+        if self.config.rollout.max_staleness is not None and self.sampler_type is RolloutSampler:
+            self.sampler_type = ContinuousSampler
         self.sampler = self.sampler_type(
             self.config,
             self.learner.actor,
@@ -168,6 +175,19 @@ class OnlineSteps:
         return RolloutRequest(
             path, self.phase.rollout, self.phase.drawn, prompts, self.config.rollout.n, self.sampler.sampling, first
         )
+
+    def _upcoming_requests(self, current: RolloutRequest) -> list[RolloutRequest]:
+        """Return the requests of the next `rollout.max_staleness` rollouts, as far as the run may still need them."""
+        size = self.config.prompts_per_rollout
+        requests = []
+        for ahead in range(1, self.config.concurrent_policy_versions):
+            prompts = self.order.next(self.order.after(self.phase.cursor, ahead * size), size)
+            if not prompts or self.phase.began + ahead * self.order.count_steps(size) >= self.total:
+                break
+            number = current.rollout + ahead
+            path = self.files.folder(number) / current.path.name
+            requests.append(replace(current, path=path, rollout=number, prompts=prompts))
+        return requests
 
     def _greedy(self, prompts: Sequence[int], clock: PhaseTimer) -> GreedyBaseline:
         """Sample and score the greedy response to each prompt, which is ReMax's baseline."""
@@ -265,7 +285,7 @@ class OnlineSteps:
         """If `asynchronous`, start sampling the next rollout with the weights from before this one's `steps`."""
         phase = self.phase
         start = self.order.after(phase.cursor, rollout.prompts_taken)
-        if not self.config.rollout.asynchronous or phase.began + steps >= self.total:
+        if not self.config.rollout.one_rollout_ahead or phase.began + steps >= self.total:
             return
         folder = self.files.folder(phase.rollout + 1)
         prompts = self.order.next(start, self.config.prompts_per_rollout)

@@ -1,0 +1,30 @@
+"""Activation offloading: the inputs of checkpointed layers wait for the backward pass in pinned CPU memory."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+from transformers import PreTrainedModel
+
+from preftune.config.run import RunConfig
+from preftune.errors import UserError
+
+
+def require_offload_device(config: RunConfig, device: torch.device) -> None:
+    """Raise UserError if activations are to be offloaded from a CPU."""
+    if config.offloads_activations and device.type == "cpu":
+        what = "there is no GPU, so activations are in the CPU's memory anyway"
+        raise UserError(what, where="offload", fix="Set it to none.")
+
+
+def enable_activation_offload(module: nn.Module) -> None:
+    """Offload the checkpointed activations of every transformers model in `module`.
+
+    Call it after the model is distributed: transformers installs a function that cannot be sent to other processes.
+    """
+    if not isinstance(module, PreTrainedModel):
+        for child in module.children():
+            enable_activation_offload(child)
+        return
+    module.activation_checkpointing_enable(activation_checkpointing_kwargs={"use_reentrant": False}, offload=True)
+    module.disable_input_require_grads()  # only reentrant recomputation needs gradients of frozen embeddings
