@@ -1,10 +1,13 @@
-"""Single-GPU benchmark: numerical correctness, training and sampling speed, and memory compared with `preftune plan`.
+"""GPU benchmark: numerical correctness, training and sampling speed, and memory compared with `preftune plan`.
 
-python -m benchmarks.gpu [--quick] [--write] [--json FILE] [--tiny]
+python -m benchmarks.gpu [--quick] [--write] [--json FILE] [--tiny] [--vllm PYTHON]
 
-Takes up to 25 minutes and downloads nothing: the models have random weights. `--quick` takes five minutes, for the GPU
-of a Mac or a laptop. `--write` puts the table into docs/reference/gpus.md. `--tiny` is a smoke test. Each part runs in
-a separate process. A part that fails reports why, and the others continue.
+Prints a Markdown report to paste into an issue. It downloads nothing: the models have random weights. `--vllm` adds
+GRPO runs with 30 weight updates each, some of them on two GPUs if there are two. `--quick` runs a few small parts, for
+the GPU of a Mac or a laptop.
+
+`--write` puts the table into docs/reference/gpus.md. `--tiny` is a smoke test. Each part runs in a separate process.
+A part that fails reports why, and the others continue.
 """
 
 from __future__ import annotations
@@ -17,129 +20,47 @@ import re
 import subprocess
 import sys
 import tempfile
-import time
-from collections.abc import Callable
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 import torch
-from torch import nn
-from transformers import AutoConfig, AutoModelForCausalLM
+import transformers
 
-from benchmarks.hardware_page import PAGE, SHAPES, SIZES
+from benchmarks import gpu_checks, gpu_grpo
+from benchmarks.gpu_models import PAIRS, Place, architecture, learner_of, pairs, random_model
+from benchmarks.hardware_page import PAGE
 from preftune.cli.common.arguments import resolve_arguments
 from preftune.data.packing.batch import PackedLayout
-from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.distributed.world import Processes
-from preftune.methods import METHODS
-from preftune.models.attention import PACKED_ATTENTION_NAME, PackedPlan, attention
-from preftune.models.fused import enable_fused_kernels
-from preftune.models.lora import LoraAdapter
-from preftune.models.policy import LanguageModel, freeze_model
+from preftune.models.attention import PackedPlan, attention
 from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams
-from preftune.sampling.vllm.transfer import allocate_ipc_buffer
-from preftune.training.learner import Learner, LearningRateSchedule
+from preftune.sampling.vllm.transfer import get_nccl_version
 from preftune.training.memory import estimate_memory
-from preftune.training.optimizer import make_optimizer
-from preftune.training.plan import CUDA_RESERVED_BYTES
-from preftune.training.reference import LiveReference
-from preftune.utils.device import CPU, compute_dtype, find_device, get_memory_info
+from preftune.utils.device import CPU, compute_dtype, find_device
 from preftune.utils.progress import peak_memory
 from tests import tiny
 
 SMALL, LARGE = "Qwen/Qwen2.5-0.5B-Instruct", "meta-llama/Llama-3.1-8B-Instruct"
+MEDIUM = "Qwen/Qwen2.5-1.5B-Instruct"
 PARTS = [
     ("attention", ""),
     ("shared", ""),
+    ("probes", MEDIUM),
+    ("logprobs", MEDIUM),
+    ("offload", MEDIUM),
+    ("frozen", MEDIUM),
     ("train", SMALL),
     ("train-lora", SMALL),
     ("train-lora", LARGE),
     ("sample", SMALL),
     ("sample", LARGE),
+    *((name, SMALL) for name in gpu_grpo.RUNS),
 ]
 LAPTOP = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUICK = [("attention", ""), ("numbers", ""), ("run", ""), ("train", LAPTOP), ("sample", LAPTOP)]
-PROMPT, RESPONSE, PAIRS = 220, 300, 5
-"""Tokens of a prompt and of each of its two responses, and pairs in a micro-batch."""
-LIMIT = 240
+LIMIT = 1200
 """Seconds that a part may take."""
-
-
-@dataclass(frozen=True)
-class Place:
-    """The device that a part runs on, and whether this is a smoke test."""
-
-    device: torch.device
-    compute: torch.dtype
-    tiny: bool
-
-    @property
-    def memory(self) -> float:
-        """Return the bytes available to a run. There is no limit on a CPU."""
-        if self.device.type == "cpu":
-            return float("inf")
-        return get_memory_info(self.device)[1] - CUDA_RESERVED_BYTES
-
-    def wait(self) -> None:
-        """Wait until the GPU has finished all queued work."""
-        if self.device.type != "cpu":
-            torch.accelerator.synchronize()
-
-    def seconds(self, work: Callable[[], object]) -> float:
-        """Time `work`."""
-        self.wait()
-        start = time.perf_counter()
-        work()
-        self.wait()
-        return time.perf_counter() - start
-
-
-def architecture(name: str, tiny: bool) -> Any:
-    """Return the config of a model, or of a tiny one of its kind."""
-    shape = dict(SHAPES[name])
-    sizes = dict(zip(SIZES, shape.pop("sizes"), strict=True))
-    if tiny:
-        shape["vocab_size"], sizes = 300, dict(zip(SIZES, (64, 128, 2, 4, 2), strict=True))
-    return AutoConfig.for_model(
-        shape.pop("model_type"), **shape, **sizes, bos_token_id=None, eos_token_id=None, pad_token_id=None
-    )
-
-
-def random_model(name: str, place: Place, *, frozen: bool = False) -> LanguageModel:
-    """Build a random model on the device. A `frozen` one is never materialised in fp32, to fit on a small GPU."""
-    torch.manual_seed(0)
-    dtype = place.compute if frozen else torch.float32
-    with CPU if place.tiny else place.device:  # a tiny one has the same weights everywhere
-        inner = AutoModelForCausalLM.from_config(
-            architecture(name, place.tiny), attn_implementation=PACKED_ATTENTION_NAME, dtype=dtype
-        )
-    for module in inner.modules():
-        for key, parameter in () if type(module) is nn.Linear else list(module.named_parameters(recurse=False)):
-            setattr(module, key, nn.Parameter(parameter.detach().float()))
-    inner.to(place.device)
-    inner.tie_weights()
-    if notice := enable_fused_kernels(inner, place.device):
-        print(notice, file=sys.stderr)
-    if frozen:
-        freeze_model(inner, place.compute)
-    return LanguageModel(inner.eval(), compute=place.compute)
-
-
-def pairs(count: int, place: Place, seed: int = 0) -> list[TokenizedRecord]:
-    """Return pairs of responses to random prompts."""
-    random, shrink = np.random.default_rng(seed), 20 if place.tiny else 1
-
-    def draw(tokens: int) -> np.ndarray:
-        return np.asarray(random.integers(3, 290, tokens // shrink))
-
-    score, order = np.array([1.0, 0.0]), np.array([[0.0, 1.0], [0.0, 0.0]])
-    return [
-        TokenizedRecord(str(i), "", draw(PROMPT), (draw(RESPONSE), draw(RESPONSE)), (True, True), score, order)
-        for i in range(count)
-    ]
 
 
 # --- the parts --------------------------------------------------------------------------------------------------------
@@ -165,24 +86,6 @@ def check_attention(place: Place) -> dict[str, Any]:
         )
     worst = max(gaps.values())
     return {"gap": worst, "right": worst < (1e-3 if place.compute == torch.float32 else 2e-2)}
-
-
-def learner_of(name: str, place: Place, *, lora: bool) -> Learner:
-    """Build a DPO learner for a model with random weights."""
-    model = random_model(name, place, frozen=lora)
-    if lora:
-        model.backbone.adapter = LoraAdapter(model.hf, rank=16, alpha=32, dropout=0.0, targets="all-linear")
-        model.to(place.device)
-        reference = LiveReference(model, model.backbone.adapter.off)
-    else:
-        reference = LiveReference(random_model(name, place, frozen=True))
-    method = METHODS["dpo"]
-    assert method.loss is not None
-    tokens = PAIRS * (PROMPT + 2 * RESPONSE)
-    learner = Learner(method.loss, method.options(), model, Processes(place.device), tokens, reference=reference)
-    learner.optimizer = make_optimizer(learner.parameters, weight_decay=0.0, betas=(0.9, 0.999), eps=1e-8)
-    learner.schedule = LearningRateSchedule(1e-6, 100, 0.0, "constant")
-    return learner
 
 
 def planned(name: str, place: Place, *, lora: bool) -> float:
@@ -249,27 +152,6 @@ def whole_run(place: Place) -> dict[str, Any]:
     return {"losses": losses, "right": len(losses) == 4 and abs(losses[0] - float(np.log(2))) < 1e-3}
 
 
-READER = """
-import json, sys
-from torch.multiprocessing.reductions import rebuild_cuda_tensor
-from preftune.sampling.worker import shared_tensor
-print(int(rebuild_cuda_tensor(*shared_tensor(json.load(sys.stdin))).sum()))
-"""
-
-
-def seen_by_another(place: Place) -> dict[str, Any]:
-    """Check that another process can read this GPU's memory, which `rollout.vllm.weights=ipc` needs to send weights."""
-    if place.device.type != "cuda":
-        return {"skipped": "only on GPUs of NVIDIA and AMD"}
-    memory, key = allocate_ipc_buffer(10**6)
-    memory.fill_(7)
-    place.wait()
-    done = subprocess.run([sys.executable, "-c", READER], input=json.dumps(key), capture_output=True, text=True)
-    if done.returncode:
-        raise SystemExit(done.stderr.strip().splitlines()[-1])
-    return {"right": int(done.stdout) == 7 * 10**6}
-
-
 def sample(name: str, place: Place) -> dict[str, Any]:
     """Measure the built-in engine's tokens per second, with 64 and 256 concurrent responses."""
     model, sampling = random_model(name, place, frozen=True), SamplingParams(8 if place.tiny else 128)
@@ -291,11 +173,15 @@ def sample(name: str, place: Place) -> dict[str, Any]:
     return speeds
 
 
-def run_part(part: str, name: str, place: Place) -> dict[str, Any]:
+def run_part(part: str, name: str, place: Place, vllm: str = "") -> dict[str, Any]:
     """Run one part and return its metrics."""
-    checks = {"attention": check_attention, "numbers": same_numbers, "run": whole_run, "shared": seen_by_another}
+    checks = {"attention": check_attention, "numbers": same_numbers, "run": whole_run, "shared": gpu_checks.check_ipc}
     if part in checks:
         return checks[part](place)
+    if part in gpu_checks.MODEL_CHECKS:
+        return gpu_checks.MODEL_CHECKS[part](name, place)
+    if part in gpu_grpo.RUNS:
+        return gpu_grpo.run_grpo(gpu_grpo.RUNS[part], name, place, vllm)
     if part == "sample":
         return sample(name, place)
     return train(name, place, lora=part == "train-lora")
@@ -304,9 +190,10 @@ def run_part(part: str, name: str, place: Place) -> dict[str, Any]:
 # --- all parts --------------------------------------------------------------------------------------------------------
 
 
-def in_its_own_process(part: str, name: str, tiny: bool) -> dict[str, Any]:
+def in_its_own_process(part: str, name: str, tiny: bool, vllm: str = "") -> dict[str, Any]:
     """Run a part in a subprocess, and return its metrics or the reason that it failed."""
     command = [sys.executable, "-m", "benchmarks.gpu", "--part", part, "--model", name, *(["--tiny"] if tiny else [])]
+    command += ["--vllm", vllm]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=LIMIT)
     except subprocess.TimeoutExpired:
@@ -330,8 +217,13 @@ def table(machine: str, rows: list[dict[str, Any]]) -> str:
         "attention": "attention",
         "numbers": "steps and samples beside the CPU",
         "run": "a run that is stopped and continued",
-        "shared": "memory that two processes see",
+        "shared": "30 weight updates through CUDA IPC",
+        "probes": "attention probe and weight check",
+        "logprobs": "fused log-probabilities",
+        "offload": "activation offloading",
+        "frozen": "loading a bf16 judge",
     }
+    words |= {name: run.title for name, run in gpu_grpo.RUNS.items()}
     words |= {"train": "DPO, all weights", "train-lora": "DPO, LoRA", "sample": "sampling"}
     for row in rows:
         what = ", ".join(filter(None, (words[row["part"]], row["model"].partition("/")[2])))
@@ -341,6 +233,8 @@ def table(machine: str, rows: list[dict[str, Any]]) -> str:
             for key, value in row.items()
             if key.startswith("tokens_per_s")
         ]
+        if "summary" in row:
+            speed.append(row["summary"])
         right = []
         if "right" in row:
             right.append("right numbers" if row["right"] else "**wrong numbers**")
@@ -357,21 +251,27 @@ def main() -> None:
     parser.add_argument("--write", action="store_true", help="put the table into docs/reference/gpus.md")
     parser.add_argument("--json", type=Path, help="write all figures to this file")
     parser.add_argument("--tiny", action="store_true", help="tiny models, to try the program")
+    parser.add_argument("--vllm", default="", metavar="PYTHON", help="a Python that has vLLM, for the GRPO runs")
     parser.add_argument("--part", choices=sorted({part for part, _ in PARTS + QUICK}), help=argparse.SUPPRESS)
     parser.add_argument("--model", default="", help=argparse.SUPPRESS)
     options = parser.parse_args()
     device = find_device()
     if options.part:
         place = Place(device, compute_dtype("auto", device), options.tiny)
-        print(json.dumps(run_part(options.part, options.model, place)))
+        print(json.dumps(run_part(options.part, options.model, place, options.vllm)))
         return
     if device.type == "cpu" and not options.tiny:
         raise SystemExit("There is no GPU here. Try the program with --tiny.")
     name = torch.cuda.get_device_name(device) if device.type == "cuda" else f"{platform.machine()} ({device.type})"
-    machine, rows, parts = f"one {name} with PyTorch {torch.__version__}", [], QUICK if options.quick else PARTS
+    versions = f"PyTorch {torch.__version__}, transformers {transformers.__version__}"
+    if device.type == "cuda":
+        versions += f", NCCL {get_nccl_version()}"
+    machine = f"{max(1, torch.cuda.device_count())} x {name} with {versions}"
+    parts = QUICK if options.quick else PARTS
+    rows = []
     for number, (part, model) in enumerate(parts, start=1):
         print(f"{number} of {len(parts)}: {part} {model}", flush=True)
-        rows.append({"part": part, "model": model, **in_its_own_process(part, model, options.tiny)})
+        rows.append({"part": part, "model": model, **in_its_own_process(part, model, options.tiny, options.vllm)})
         print(f"  {json.dumps(rows[-1])}", flush=True)
     print("\n" + table(machine, rows))
     if options.json:

@@ -25,7 +25,8 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._pytree import tree_leaves
 from transformers import AutoModelForCausalLM
 
-from benchmarks.gpu import LARGE, PAIRS, PROMPT, Place, architecture, learner_of, pairs, planned, random_model
+from benchmarks.gpu import LARGE, planned
+from benchmarks.gpu_models import PAIRS, PROMPT, Place, architecture, learner_of, pairs, random_model
 from benchmarks.hardware_page import SHAPES
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.distributed.world import Processes

@@ -10,10 +10,12 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+import torch
 
 from preftune.language import plural, t, use_language
 from preftune.launch import background
@@ -162,6 +164,24 @@ def test_two_weeks_of_a_team(app: App, browser: Any, tmp_path: Path, screen: str
         Team(Visitor(browser, app), SHOPS[spoken], tmp_path).work()
 
 
+@torch.no_grad()
+def save_greeting_model(folder: Path) -> str:
+    """A tiny model that answers "Hi!". Random text fails the grounding check, so both models would give the fallback."""
+    tokenizer = tiny.tokenizer()
+    prompt = tokenizer.apply_chat_template([{"role": "user", "content": "?"}], add_generation_prompt=True).input_ids
+    chain = [prompt[-1], *tokenizer.encode("Hi!", add_special_tokens=False), tokenizer.eos_token_id]
+    model = tiny.model(max_position_embeddings=2048, tie_word_embeddings=False)
+    for layer in model.model.layers:  # each token then depends only on the one before
+        layer.self_attn.o_proj.weight.zero_()
+        layer.mlp.down_proj.weight.zero_()
+
+    for token, following in pairwise(chain):
+        model.lm_head.weight[following] = 6 * model.model.embed_tokens.weight[token]
+    model.save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+    return str(folder)
+
+
 class Team:
     """A lead and two people who judge, at one browser, and what they said."""
 
@@ -179,7 +199,7 @@ class Team:
         people = self.invite("Ann", "Bo")
         assert sum(map(self.judge, people)) == 2 * FIRST
         self.look_around(session, "first-week")
-        self.train("March", REAL_MODEL or str(tiny.save(self.folder / "model", max_position_embeddings=2048)))
+        self.train("March", REAL_MODEL or save_greeting_model(self.folder / "model"))
         self.compare()
         for person in people:
             self.judge(person)
