@@ -124,7 +124,7 @@ def check_logprobs(name: str, place: Place) -> dict[str, Any]:
 
 def check_offload(name: str, place: Place) -> dict[str, Any]:
     """Compare DPO steps with LoRA and gradient checkpointing, with and without activation offloading."""
-    if place.device.type not in ("cuda", "cpu"):
+    if place.device.type != "cuda":
         return {"skipped": "only on GPUs of NVIDIA and AMD"}
     records = pairs(PAIRS, place)
     norms = []
@@ -135,13 +135,9 @@ def check_offload(name: str, place: Place) -> dict[str, Any]:
         if offloads:
             enable_activation_offload(learner.model)
         norms.append(learner.step(records, 0).grad_norm)
-        peak = ""
-        if place.device.type == "cuda":
-            torch.cuda.reset_peak_memory_stats()
+        torch.cuda.reset_peak_memory_stats()
         seconds = min(place.seconds(partial(learner.step, records, index)) for index in (1, 2, 3))
-        if place.device.type == "cuda":
-            peak = f" and {torch.cuda.max_memory_allocated() / 1e9:.1f} GB"
-        summaries.append(f"{seconds:.2f} s{peak}")
+        summaries.append(f"{seconds:.2f} s and {torch.cuda.max_memory_allocated() / 1e9:.1f} GB")
         del learner
     return {"summary": f"{summaries[1]}, without it {summaries[0]}", "right": abs(norms[1] / norms[0] - 1) < 1e-2}
 

@@ -62,5 +62,5 @@ def test_plan_counts_the_offloaded_inputs_and_suggests_the_setting(tmp_path: Pat
 def test_it_is_refused_where_it_would_do_nothing(tiny_llama: Path, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="gradient_checkpointing: true"):
         runs.train(runs.command("sft", tiny_llama, tmp_path, "offload=activations"))
-    with pytest.raises(UserError, match="there is no GPU, so activations"):
+    with pytest.raises(UserError, match="offloading activations saves nothing"):
         runs.train(runs.command("sft", tiny_llama, tmp_path, "offload=all", "gradient_checkpointing=true"))

@@ -11,9 +11,9 @@ from preftune.errors import UserError
 
 
 def require_offload_device(config: RunConfig, device: torch.device) -> None:
-    """Raise UserError if activations are to be offloaded from a CPU."""
-    if config.offloads_activations and device.type == "cpu":
-        what = "there is no GPU, so activations are in the CPU's memory anyway"
+    """Raise UserError if activations are to be offloaded from a device that has no memory of its own."""
+    if config.offloads_activations and device.type in ("cpu", "mps"):
+        what = "this device shares the CPU's memory, so offloading activations saves nothing"
         raise UserError(what, where="offload", fix="Set it to none.")
 
 
