@@ -263,7 +263,7 @@ def measure(
 ) -> dict[str, Any]:
     """Run every side of one workload for all rounds."""
     work = WORKLOADS[name]
-    batches = sorted({min(int(b), work.prompts * work.n) for b in options.batches.split(",")})
+    batches = sorted({min(int(b), work.prompts * work.n) for b in options.batches.split(",") if b})
     kinds = under(options.allocators)
     names = (PREFTUNE, *(f"{PLAIN}, batches of {b}" for b in batches))
     sides = {}
