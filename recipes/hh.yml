@@ -3,7 +3,7 @@
 # With local files, which must not share pairs: preftune run recipes/hh.yml --set inputs.pairs=train.jsonl --set inputs.judge_pairs=other.jsonl
 # The policies are scored by a judge that none of them was trained against: another architecture, trained on other pairs.
 # Each `*_vs_sft` folder has the length-controlled win rate and the answers. `curve/index.html` plots reward against KL.
-# The data contains offensive text. This recipe has not yet been run to its end, and its settings are not tuned.
+# The data contains offensive text. This recipe has been run only with tiny random models, and its settings are not tuned.
 
 output: runs/hh
 inputs:

@@ -487,3 +487,24 @@ def test_a_prompt_is_read_to_the_end_of_the_answer_as_at_its_beginning(
         <= 5
     )
     assert stream_reply(model, tokenizer, QUESTION, SamplingParams(9, 0.0), 0, lambda piece: None).tokens == 9
+
+
+def test_prepacked_fp32_weights_give_the_same_responses(monkeypatch: pytest.MonkeyPatch) -> None:
+    from preftune.sampling import engine
+
+    model = LanguageModel(tiny.model("qwen2"))
+    model.backbone.use_packed(True)
+
+    def sample():
+        samples = LocalEngine(model, frozenset()).generate([[5, 6, 7], [8]], 2, SamplingParams(16))
+        return sorted(samples, key=lambda one: (one.prompt, one.number))
+
+    plain = sample()
+    packed = []
+    make = engine.make_linear_fn
+    monkeypatch.setattr(engine, "PACKED_FP32_BYTES", range(2**31))
+    monkeypatch.setattr(engine, "make_linear_fn", lambda *words, **more: (packed.append(more), make(*words, **more))[1])
+    for actual, expected in zip(sample(), plain, strict=True):
+        assert actual.ids == expected.ids and actual.logp == pytest.approx(expected.logp, abs=1e-4)
+    assert packed == [{"pack_fp32": True}] * (2 * 7 + 1)
+    assert not any("forward" in vars(layer) for layer in model.modules() if type(layer) is torch.nn.Linear)

@@ -64,10 +64,10 @@ def count_cache_tokens(model: LanguageModel, cache_bytes: int) -> int:
 class InferenceHead:
     """The language modelling head, with its weight cast once."""
 
-    def __init__(self, model: LanguageModel) -> None:
+    def __init__(self, model: LanguageModel, *, pack_fp32: bool = False) -> None:
         weight, self._options = get_language_head(model.backbone)
         self.vocab_size = len(weight)
-        self._linear = make_linear_fn(weight, None, self._options["compute"])
+        self._linear = make_linear_fn(weight, None, self._options["compute"], pack_fp32=pack_fp32)
 
     def __call__(self, states: Tensor) -> Tensor:
         """Map [B, D] hidden states to [B, V] logits."""
@@ -145,11 +145,11 @@ class LocalEngine:
             yield from generate_with_transformers(self, prompts, requested, waiting, sampling, seed, should_stop)
             return
         self.model.eval()
-        with (
-            precast_linear_weights(self.model.backbone.decoder, self.model.backbone.compute),
-            self.model.backbone.precision(),
-        ):
-            yield from _BatchScheduler(self, prompts, requested, waiting, sampling, seed).samples(should_stop)
+        backbone = self.model.backbone
+        pack_fp32 = is_worth_packing(self.model, sum(map(len, requested)), sampling.max_new_tokens)
+        with precast_linear_weights(backbone.decoder, backbone.compute, pack_fp32=pack_fp32), backbone.precision():
+            head = InferenceHead(self.model, pack_fp32=pack_fp32)
+            yield from _BatchScheduler(self, head, prompts, requested, waiting, sampling, seed).samples(should_stop)
 
     @property
     def window(self) -> int | None:
@@ -221,6 +221,7 @@ class _BatchScheduler:
     def __init__(
         self,
         engine: LocalEngine,
+        head: InferenceHead,
         prompts: Sequence[Sequence[int]],
         requested: list[list[int]],
         waiting: deque[int],
@@ -236,7 +237,7 @@ class _BatchScheduler:
         self.device = engine.model.backbone.device
         self.capacity = count_cache_tokens(engine.model, engine.cache_bytes)
         self.cache = KVCache(engine.model.hf.config.get_text_config().num_hidden_layers)
-        self.head = InferenceHead(engine.model)
+        self.head = head
         self.rows: list[RunningSequence] = []
         self.slot_prompts: list[int] = []  # index of the prompt in each cache slot
         self.position_offsets: dict[int, int] = {}  # by prompt with images: its next position minus its length
@@ -421,14 +422,32 @@ def _move_to_front(stores: Sequence[LayerKVStore], kept: list[int]) -> list[int]
 
 ONEDNN_BATCH_SIZE = 128
 """Batch size for which oneDNN chooses a weight's memory layout."""
+PACKED_FP32_BYTES = range(2**24, 2**31)
+"""Sizes of the fp32 models that are prepacked. Smaller ones stay in the cache; larger ones leave no room for a copy."""
 
 
-def make_linear_fn(weight: Tensor, bias: Tensor | None, dtype: torch.dtype) -> Callable[[Tensor], Tensor]:
-    """Return a function that computes x @ weight.T + bias in `dtype`. On a CPU the weight is prepacked for oneDNN."""
+def is_worth_packing(model: LanguageModel, responses: int, new_tokens: int) -> bool:
+    """Return whether a CPU samples faster with a prepacked copy of an fp32 model, counting the time to make it.
+
+    It depends only on the request, not on free memory, so that a resumed run rounds the same way.
+    """
+    if model.backbone.device.type != "cpu" or responses < 4 or new_tokens < 16:
+        return False
+    return sum(parameter.nbytes for parameter in model.hf.parameters()) in PACKED_FP32_BYTES
+
+
+def make_linear_fn(
+    weight: Tensor, bias: Tensor | None, dtype: torch.dtype, *, pack_fp32: bool = False
+) -> Callable[[Tensor], Tensor]:
+    """Return a function that computes x @ weight.T + bias in `dtype`.
+
+    On a CPU, a bf16 weight is prepacked for oneDNN, and with `pack_fp32` an fp32 weight too.
+    """
     weight = weight.detach().to(dtype)
     if bias is not None:
         bias = bias.detach().to(dtype)
-    if weight.device.type == "cpu" and dtype == torch.bfloat16 and torch.backends.mkldnn.is_available():
+    packs = dtype == torch.bfloat16 or (pack_fp32 and dtype == torch.float32)
+    if weight.device.type == "cpu" and packs and torch.backends.mkldnn.is_available():
         # Some builds of torch lack these operators; they fall back to F.linear.
         with contextlib.suppress(AttributeError, NotImplementedError, RuntimeError):
             packed = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), ONEDNN_BATCH_SIZE)
@@ -437,16 +456,17 @@ def make_linear_fn(weight: Tensor, bias: Tensor | None, dtype: torch.dtype) -> C
 
 
 @contextlib.contextmanager
-def precast_linear_weights(model: nn.Module, dtype: torch.dtype) -> Iterator[None]:
+def precast_linear_weights(model: nn.Module, dtype: torch.dtype, *, pack_fp32: bool = False) -> Iterator[None]:
     """Make linear layers use copies of their weights, cast once to `dtype`. The small LoRA adapters are not cast."""
+    pack_fp32 = pack_fp32 and dtype == torch.float32
     layers = [
         module
         for name, module in model.named_modules()
-        if type(module) is nn.Linear and "lora_" not in name and module.weight.dtype != dtype
+        if type(module) is nn.Linear and "lora_" not in name and (pack_fp32 or module.weight.dtype != dtype)
     ]
     try:
         for layer in layers:
-            vars(layer)["forward"] = make_linear_fn(layer.weight, layer.bias, dtype)
+            vars(layer)["forward"] = make_linear_fn(layer.weight, layer.bias, dtype, pack_fp32=pack_fp32)
         yield
     finally:
         for layer in layers:

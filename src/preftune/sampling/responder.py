@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tempfile
 from functools import cached_property
 from pathlib import Path
@@ -74,6 +75,7 @@ class GenerationBackend:
     @cached_property
     def policy(self) -> LanguageModel:
         """The in-process model, loaded on first use."""
+        gc.collect()  # patched layers refer to themselves, so only the collector frees an earlier model
         with self.console.status(t("loading {name}", self.source.name)):
             policy = open_policy(self.source, compute=self.compute, device=self.device)
         for notice in policy.backbone.notices:
