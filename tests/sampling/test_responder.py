@@ -29,7 +29,7 @@ def test_a_model_is_freed_before_the_next_one_loads(tmp_path: Path, monkeypatch:
     gc.disable()  # large tensors don't make the collector run any sooner
     try:
         for _ in range(2):
-            preftune.sample(folder, ["Hi"], n=1, max_new_tokens=2)
+            preftune.sample(folder, [{"prompt": "Hi"}], n=1, max_new_tokens=2)
     finally:
         gc.enable()
     assert alive_at_load == [0, 0]
