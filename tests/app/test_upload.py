@@ -397,7 +397,7 @@ def test_the_page_counts_the_questions_that_will_be_there(engine: Engine, client
     assert "30 questions are ready" in send(admin, page, action="add").text
     task = str(only_task(engine).id)
     page = upload(admin, table(GERMAN), task=task)
-    assert "Add 30 questions" in page.text and "30 left out: the same question" in page.text
+    assert "Add 30 questions" in page.text and "30 left out: this question already exists" in page.text
     assert "60 questions are ready" in send(admin, page, action="add").text
     assert re.search(r'value="add" disabled>\s*Add 0 questions', upload(admin, table(GERMAN), task=task).text)
 
