@@ -71,8 +71,8 @@ class VllmSampler:
         self._weights = [WeightSyncChecker(compute) for _ in self.services]
         self._written: Path | None = None
         self._adapter_folders: set[Path] = set()
-        # One queue for all callers, so that `parallel` holds and older requests are served first.
-        self._threads = ThreadPoolExecutor(config.parallel * len(self.services), thread_name_prefix="vllm")
+        # Concurrent callers share one queue, so that `parallel` holds and older requests are served first.
+        self._shared_threads = self._create_threads() if continuous else None
 
     def __enter__(self) -> Self:
         self.start()
@@ -107,6 +107,11 @@ class VllmSampler:
         """Stop the server unless it is external."""
         for service in self.services:
             service.close()
+        if self._shared_threads is not None:
+            self._shared_threads.shutdown(wait=False, cancel_futures=True)
+
+    def _create_threads(self) -> ThreadPoolExecutor:
+        return ThreadPoolExecutor(self.config.parallel * len(self.services), thread_name_prefix="vllm")
 
     # --- sampling ---
 
@@ -132,10 +137,11 @@ class VllmSampler:
         jobs = [(i, number) for i in longest_first for number in requested[i]]
         leaving = threading.Event()
         finished = queue.SimpleQueue[Future[Sample | None]]()
+        threads = self._shared_threads or self._create_threads()
         futures = []
         try:
             for (i, number), service in zip(jobs, itertools.cycle(self.services)):
-                future = self._threads.submit(self._sample, service, i, number, prompts[i], sampling, seed, leaving)
+                future = threads.submit(self._sample, service, i, number, prompts[i], sampling, seed, leaving)
                 futures.append(future)
                 future.add_done_callback(finished.put)
             remaining = len(jobs)
@@ -152,6 +158,8 @@ class VllmSampler:
         finally:
             leaving.set()
             wait([future for future in futures if not future.cancel()])
+            if threads is not self._shared_threads:
+                threads.shutdown()
 
     def _validate_request(
         self, prompts: PromptIds, requested: Sequence[Sequence[int]], sampling: SamplingParams
