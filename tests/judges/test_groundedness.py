@@ -236,3 +236,8 @@ def test_a_classifier_s_labels_are_read_from_its_config(tmp_path: Path) -> None:
     for pair, scores in zip(pairs, entailment.NliModel(str(tmp_path)).predict(pairs), strict=True):
         expected = model(**tokenizer(*pair, return_tensors="pt")).logits.softmax(-1)[0].tolist()
         assert scores == pytest.approx((expected[2], expected[0]), abs=1e-5)
+
+
+@pytest.mark.long
+def test_short_english_is_not_mistaken_for_an_uncovered_creole() -> None:
+    assert judge_module.detect_languages("We open from April to October.") == {"en"}

@@ -19,7 +19,8 @@ MULTILINGUAL_LANGUAGES = frozenset(
     re.findall(r"\w+", "ar bn de en es fa fr he hi id it ja ko mr nl pl ps pt ru sv sw ta tr uk ur vi zh")
 )
 """The languages that `MULTILINGUAL_MODEL` was fine-tuned on."""
-_CHINESE_VARIETIES = {"wuu": "zh", "yue": "zh"}
+_STANDARD_LANGUAGES = {"wuu": "zh", "yue": "zh", "pcm": "en"}
+"""Varieties that short Chinese and English sentences are mistaken for."""
 _MIN_LANGUAGE_CONFIDENCE = 0.5
 _MAX_TOKENS = 512
 _TOKENS_PER_BATCH = 2048
@@ -143,7 +144,7 @@ def detect_languages(*texts: str) -> set[str] | None:
     for text in texts:
         language, confidence = identifier.classify(text[:1000])
         if confidence >= _MIN_LANGUAGE_CONFIDENCE and language != "zxx":  # zxx: no linguistic content
-            languages.add(_CHINESE_VARIETIES.get(language, language))
+            languages.add(_STANDARD_LANGUAGES.get(language, language))
     return languages
 
 
