@@ -1,47 +1,72 @@
-# The RLHF pipeline on Anthropic's HH data: SFT, a reward model, then DPO, PPO and best-of-N. Many hours on two CPU cores.
+# The RLHF pipeline on Anthropic's HH data: SFT, a reward model, then DPO, PPO and best-of-N. About an hour on two CPU cores.
 #   preftune run recipes/hh.yml
-# With local files, which must not share pairs: preftune run recipes/hh.yml --set inputs.pairs=train.jsonl --set inputs.judge_pairs=other.jsonl
+# With local files, which must not share prompts: preftune run recipes/hh.yml --set inputs.pairs=train.jsonl --set inputs.judge_pairs=other.jsonl --set inputs.test_pairs=test.jsonl
 # The policies are scored by a judge that none of them was trained against: another architecture, trained on other pairs.
-# Each `*_vs_sft` folder has the length-controlled win rate and the answers. `curve/index.html` plots reward against KL.
-# The data contains offensive text. This recipe has been run only with tiny random models, and its settings are not tuned.
+# `comparison/comparison.html` has the answers and the length-controlled win rates. `curve/index.html` plots reward against KL.
+# The data contains offensive text. Results: docs/studies/hh-pipeline.md.
 
 output: runs/hh
 inputs:
-  pairs: Anthropic/hh-rlhf
-  judge_pairs: Anthropic/hh-rlhf:test
+  pairs: "Anthropic/hh-rlhf:train[:860]"
+  judge_pairs: "Anthropic/hh-rlhf:train[860:1720]"
+  test_pairs: "Anthropic/hh-rlhf:test[:600]"
   model: smollm2
-  judge_model: answerdotai/ModernBERT-base
+  reward_model: sentence-transformers/all-MiniLM-L6-v2
+  judge_model: smollm2
 shared:  # settings for all training stages
-  data: {path: "input:pairs", limit: 1600}
-  eval_fraction: 0.15  # the same prompts in every stage
-  max_length: 384
+  data: "input:pairs"
+  max_length: 256
   tokens_per_microbatch: 1024
 stages:
-  sft: {model: "input:model", lora: {rank: 16}, ability_test: true}
-  reward: {model: stage:sft, method: {normalise: all, debias_length: true}}
-  judge:
-    use: reward
-    model: input:judge_model
-    data: {path: "input:judge_pairs", limit: 1600}
-  judge_accuracy: preftune evaluate stage:judge input:pairs --limit 600 --output stage:judge_accuracy/metrics.json
-  dpo: {model: stage:sft, lora: {rank: 16}, lr: 1e-4, save_every: 20, keep_checkpoints: 9, ability_test: true}
+  sft:
+    model: "input:model"
+    method: {turns: last}
+    lora: {rank: 16}
+    lr: 5e-4
+    max_steps: 25
+    ability_test: true
+  reward:
+    model: "input:reward_model"
+    max_length: 192
+    method: {centering: 0.05, normalise: all, debias_length: true}
+  reward_accuracy: preftune evaluate stage:reward input:test_pairs --precision auto --output stage:reward_accuracy/metrics.json
+  dpo:
+    model: stage:sft
+    lora: {rank: 16}
+    lr: 2e-4
+    save_every: 23
+    ability_test: true
   ppo:
     model: stage:sft
     judge: stage:reward
+    method: {critic: shared, lam: 1.0, kl: 0.03}
+    rollout: {n: 2, prompts: 16, max_new_tokens: 64}
+    eval_data: "input:test_pairs"  # the prompts of the curve
+    eval_limit: 64
     lora: {rank: 16}
-    lr: 1e-4
-    max_steps: 60
-    rollout: {n: 2, prompts: 16, max_new_tokens: 96}
-    save_every: 15
-    keep_checkpoints: 9
+    lr: 3e-4
+    max_steps: 36
+    save_every: 12
+    keep_checkpoints: 3
     ability_test: true
   bon:
     model: stage:sft
     judge: stage:reward
+    rollout: {n: 8, prompts: 200, max_new_tokens: 64}
     lora: {rank: 16}
-    rollout: {n: 8, prompts: 400, max_new_tokens: 96}
+    lr: 5e-4
+    prompts_per_step: 8
     ability_test: true
-  dpo_vs_sft: preftune compare stage:dpo/ --prompts held-out --judge stage:judge --max-new-tokens 96 --output stage:dpo_vs_sft/
-  ppo_vs_sft: preftune compare stage:ppo/ --prompts held-out --judge stage:judge --max-new-tokens 96 --output stage:ppo_vs_sft/
-  bon_vs_sft: preftune compare stage:bon/ --prompts held-out --judge stage:judge --max-new-tokens 96 --output stage:bon_vs_sft/
-  curve: preftune overoptimisation stage:ppo/ --beside stage:dpo/ --gold stage:judge --output stage:curve/index.html
+  judge:
+    use: reward
+    model: "input:judge_model"
+    data: "input:judge_pairs"
+    max_length: 384
+    save_every: null
+  judge_accuracy: preftune evaluate stage:judge input:test_pairs --precision auto --output stage:judge_accuracy/metrics.json
+  comparison: >-
+    preftune compare stage:dpo stage:ppo stage:bon stage:sft --prompts input:test_pairs --limit 200
+    --judge stage:judge --max-new-tokens 64 --output stage:comparison/
+  curve: >-
+    preftune overoptimisation stage:ppo/ --beside stage:dpo/ --beside stage:bon/ --gold stage:judge -n 1
+    --output stage:curve/index.html

@@ -119,9 +119,9 @@ def train_and_score(folder: Path, train: Sequence[Pair], scored: Sequence[Pair],
     train_file = folder / "train.jsonl"
     train_file.write_text("".join(json.dumps(pair.to_row()) + "\n" for pair in train))
     start = time.process_time()
-    run = preftune.train("reward", data=str(train_file), output=str(folder / "run"), precision="fp32", **settings)
+    run = preftune.train("reward", data=str(train_file), output=str(folder / "run"), **settings)
     seconds = time.process_time() - start
-    judge = preftune.load_reward(run.final, precision="fp32", tokens_per_microbatch=256)
+    judge = preftune.load_reward(run.final, tokens_per_microbatch=256)
     scores = []
     for pair in scored:
         try:
