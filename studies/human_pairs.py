@@ -108,7 +108,9 @@ def score_with_policy(model: str | Path, pairs: Sequence[Pair]) -> list[Any]:
     return [policy.logprob(pair.example.plain_prompt, [pair.chosen, pair.rejected]) for pair in pairs]
 
 
-def train_and_score(method: str, folder: Path, train: Sequence[Pair], scored: Sequence[Pair], **settings: Any) -> None:
+def train_and_score(
+    method: str, folder: Path, train: Sequence[Pair], scored: Sequence[Pair], /, **settings: Any
+) -> None:
     """Train a model, and write its scores of the `scored` pairs to `result.json`. Does nothing if that file exists."""
     result_file = folder / "result.json"
     if result_file.exists():
@@ -118,7 +120,9 @@ def train_and_score(method: str, folder: Path, train: Sequence[Pair], scored: Se
     run = preftune.train(method, data=train_file, output=str(folder / "run"), **settings)
     seconds = time.process_time() - start
     score = score_with_reward_model if method == "reward" else score_with_policy
-    result_file.write_text(json.dumps({"scores": score(run.final, scored), "cpu_seconds": seconds, "pairs": len(train)}))
+    result_file.write_text(
+        json.dumps({"scores": score(run.final, scored), "cpu_seconds": seconds, "pairs": len(train)})
+    )
     shutil.rmtree(folder / "run" / "checkpoints")
 
 
