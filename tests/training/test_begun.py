@@ -15,7 +15,14 @@ from preftune.errors import UserError
 from preftune.methods import find_method
 from preftune.runs.directory import RunDirectory
 from preftune.runs.manifest import RunManifest, RunSession
-from preftune.runs.resume import MUTABLE_ON_RESUME, list_explicit_settings, migrate_manifest, restore_original_settings
+from preftune.runs.resume import (
+    MUTABLE_ON_RESUME,
+    ResumeState,
+    list_explicit_settings,
+    migrate_manifest,
+    restore_original_settings,
+    warn_of_corrected_rewards,
+)
 
 GOOD = ("model=m", "data=d.jsonl")
 
@@ -91,3 +98,19 @@ def test_another_run_is_left_alone(tmp_path: Path) -> None:
     assert restore_original_settings(again, Console(file=io.StringIO())) is again
     elsewhere = config(tmp_path / "new")
     assert restore_original_settings(elsewhere, Console(file=io.StringIO())) is elsewhere
+
+
+@pytest.mark.parametrize(
+    ("judge", "split", "warned"),
+    [
+        ({"use": "invents"}, None, True),
+        ({"use": None, "parts": {"facts": {"use": "invents"}}}, None, True),
+        ({"use": "length"}, None, False),
+        ({"use": "invents"}, "first_turn", False),
+    ],
+)
+def test_a_run_of_an_earlier_release_is_told_that_its_reward_was_corrected(tmp_path, judge, split, warned):
+    run = manifest(config(tmp_path), config={"judge": judge}, split=split)
+    console = Console(file=io.StringIO())
+    warn_of_corrected_rewards(console, ResumeState(run))
+    assert ("The reward invents has been corrected" in console.file.getvalue()) == warned

@@ -44,6 +44,9 @@ LEGACY_VALUES: dict[str, dict[str, Any]] = {
 SUPERSEDED_DEFAULTS: dict[str, dict[str, Any]] = {"VllmConfig": {"parallel": 64, "weights": "folder"}}
 """By config class: former defaults of settings that do not affect results. Runs that recorded them get the new ones."""
 
+CORRECTED_RULES = ("final_answer", "passes_tests", "invents")
+"""Built-in rewards that gave wrong scores until release c55b97f5. A run that began then is warned when it resumes."""
+
 
 def migrate_legacy_settings(values: Mapping[str, Any], known: Collection[str]) -> dict[Key, Key]:
     """Replace legacy names and values with the current ones, in place, and return which keys moved where.

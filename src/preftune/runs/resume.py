@@ -152,6 +152,25 @@ def restore_original_settings(config: Config, console: Console, resume: ResumeSt
     return restored
 
 
+def warn_of_corrected_rewards(console: Console, resume: ResumeState) -> None:
+    """Warn if the resumed run began with a built-in reward that now gives other scores."""
+    run = resume.manifest
+    if run is None or run.split is not None:  # only releases until c55b97f5 record no split rule
+        return
+    judge = run.config.get("judge")
+    if not isinstance(judge, Mapping):
+        return
+    used = [part.get("use") for part in (judge, *judge.get("parts", {}).values())]
+    corrected = [rule for rule in compat.CORRECTED_RULES if rule in used]
+    if corrected and os.environ.get("RANK", "0") == "0":
+        warning = t(
+            "The reward {rules} has been corrected since this run began, so its earlier and later scores are not "
+            "comparable. To train with the corrected reward from the start, add restart=true.",
+            ", ".join(corrected),
+        )
+        console.print(warning, style="yellow", soft_wrap=True, markup=False)
+
+
 def find_extending_settings(now: RunConfig, then: Mapping[str, Any]) -> set[str]:
     """Return the settings that may differ from the recorded config because they extend the run; empty if none does.
 

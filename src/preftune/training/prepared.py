@@ -26,7 +26,7 @@ from preftune.runs.callbacks import Callbacks
 from preftune.runs.custom_code import hash_source_file
 from preftune.runs.directory import FINAL
 from preftune.runs.job import Job
-from preftune.runs.resume import ResumeState, restore_original_settings
+from preftune.runs.resume import ResumeState, restore_original_settings, warn_of_corrected_rewards
 from preftune.training.check import CheckResult, print_check_result
 from preftune.training.model_defaults import apply_model_defaults
 from preftune.utils.device import precision_notices
@@ -81,6 +81,7 @@ def train_run(name: str, config: RunConfig, console: Console) -> None:
         # Entering the job uses only settings that may change on resume, so the others can be restored under its lock.
         config = restore_original_settings(apply_model_defaults(config), job.console, resume)
         job.config = config
+        warn_of_corrected_rewards(job.console, resume)
         run = prepare_run(name, config, job.world, resume)
         _print_notices(name, config, run, job.world, job.console)
         split_rule = choose_split_rule(config, resume)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import logging
 import sys
+from contextlib import suppress
 from typing import Any
 
 from preftune.errors import UserError
@@ -22,9 +23,24 @@ def import_package(name: str, where: str = "", extra: str = "memory") -> Any:
         return importlib.import_module(name)
     logging.disable(logging.WARNING)
     try:
+        if name.partition(".")[0] in ("bitsandbytes", "peft"):  # peft imports bitsandbytes if it is installed
+            _import_bitsandbytes_without_hub_kernels()
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
         what = t("this needs the package {name}, which is not installed", name.partition(".")[0])
         raise UserError(what, where=where, fix=t("Run `pip install 'preftune[{extra}]'`.", extra)) from error
     finally:
         logging.disable(logging.NOTSET)
+
+
+def _import_bitsandbytes_without_hub_kernels() -> None:
+    """Import bitsandbytes with the `kernels` package hidden. On some CPUs it would run code from the Hub."""
+    kernels = sys.modules.get("kernels")
+    sys.modules["kernels"] = None  # type: ignore[assignment]
+    try:
+        with suppress(ImportError):
+            importlib.import_module("bitsandbytes")
+    finally:
+        del sys.modules["kernels"]
+        if kernels is not None:
+            sys.modules["kernels"] = kernels
