@@ -57,7 +57,6 @@ bench: $(STAMP) ## Time and memory beside TRL and plain transformers, in the sam
 	$(BIN)/python -m benchmarks.dpo
 	$(BIN)/python -m benchmarks.dpo --long-prompts
 	$(BIN)/python -m benchmarks.dpo --method reward
-	$(BIN)/python -m benchmarks.encoder
 	$(BIN)/python -m benchmarks.kwise
 	$(BIN)/python -m benchmarks.rollout
 	$(BIN)/python -m benchmarks.grpo

@@ -28,6 +28,7 @@ stages:
   reward:
     model: "input:reward_model"
     max_length: 192
+    epochs: 2
     method: {centering: 0.05, normalise: all, debias_length: true}
   reward_accuracy: preftune evaluate stage:reward input:test_pairs --precision auto --output stage:reward_accuracy/metrics.json
   dpo:

@@ -9,13 +9,23 @@ DATA holds the files named in `studies.human_pairs.SOURCES`.
 from __future__ import annotations
 
 import argparse
+import json
 import subprocess
 import sys
 from pathlib import Path
+from typing import Any
+
+import matplotlib as mpl
+import numpy as np
+from matplotlib.figure import Figure
 
 from benchmarks.common import ROOT
 from preftune.data import held_out
+from preftune.evaluation.forgetting import ABILITY_FILE
+from preftune.statistics import Estimate, paired_difference_ci
 from studies.human_pairs import SOURCES, read_pairs, shuffle_pairs, write_pairs
+from studies.study import table
+from studies.study_page import MET, fill, percent, points, svg
 
 # The recipe's settings and the criteria below were committed before the first run. Do not edit the criteria.
 CRITERIA = (
@@ -25,6 +35,8 @@ CRITERIA = (
     "No policy loses more than 3 points on the general ability test",
 )
 SOURCE = SOURCES["HH harmless"]
+POLICIES = {"dpo": "DPO", "ppo": "PPO", "bon": "best-of-8"}
+PAGE = ROOT / "docs" / "studies" / "hh-pipeline.md"
 
 
 def write_inputs(data: Path, folder: Path) -> dict[str, str]:
@@ -47,6 +59,110 @@ def run_recipe(data: Path, output: Path) -> int:
     return subprocess.run([*command, *overrides], check=False).returncode
 
 
+def read_json(file: Path) -> Any:
+    return json.loads(file.read_text())
+
+
+def get_interval(estimate: dict[str, Any]) -> tuple[float, float, float]:
+    """Return a stored estimate's value and interval, with NaN for what is missing."""
+    value, low, high = (np.nan if estimate[key] is None else estimate[key] for key in ("value", "low", "high"))
+    return value, low, high
+
+
+def read_accuracy(output: Path, stage: str) -> dict[str, Any]:
+    """Return a reward model's test metrics by key."""
+    return {figure["key"]: figure for figure in read_json(output / f"{stage}_accuracy" / "metrics.json")["figures"]}
+
+
+def read_duels(output: Path) -> dict[str, Any]:
+    """Return each policy's comparison with SFT."""
+    duels = read_json(output / "comparison" / "comparison.json")["duels"]
+    return {duel["first"]: duel for duel in duels if duel["second"] == "sft"}
+
+
+def read_curves(output: Path) -> dict[str, Any]:
+    """Return each policy's KL and rewards, by checkpoint."""
+    ppo = read_json(output / "curve" / "index.json")
+    return {"ppo": ppo, **ppo["beside"]}
+
+
+def compute_ability_change(run: Path) -> Estimate:
+    """Return the change in accuracy on the general ability test, over all of its parts."""
+    results = read_json(run / ABILITY_FILE)
+    after, before = (np.concatenate([*results[when].values()]).astype(float) for when in ("after", "before"))
+    return paired_difference_ci(after, before)
+
+
+def render_reward_models(output: Path) -> str:
+    """Tabulate the test accuracy of the reward model and of the judge."""
+    rows = []
+    for stage, title in (("reward", "reward model: MiniLM-L6, length-debiased"), ("judge", "judge: SmolLM2-135M")):
+        metrics = read_accuracy(output, stage)
+        accuracy = percent(get_interval(metrics["accuracy"]))
+        baseline = f"{metrics['baseline_accuracy']['value']:.1%}"
+        rows.append([title, accuracy, baseline, points(get_interval(metrics["more_than_length"]))])
+    return table(["model", "test accuracy", "always the shorter response", "lead"], rows)
+
+
+def render_policies(output: Path) -> str:
+    """Tabulate each policy's win rates against SFT, its KL and its forgetting."""
+    duels = read_duels(output)
+    curves = read_curves(output)
+    rows = []
+    for name, title in POLICIES.items():
+        win_rates = [percent(get_interval(duels[name][key])) for key in ("equal_length", "win_rate")]
+        kl = f"{curves[name]['distance'][-1] ** 2:.1f}"
+        ability = compute_ability_change(output / name)
+        change = points((ability.value, ability.low, ability.high))
+        rows.append([title, *win_rates, f"{duels[name]['longer']:.0%}", kl, change])
+    head = ["policy", "length-controlled win rate", "win rate", "longer than SFT", "KL, in nats", "general ability"]
+    return table(head, rows)
+
+
+def check_criteria(output: Path) -> list[bool]:
+    """Return whether each of the `CRITERIA` is met."""
+    judge = read_accuracy(output, "judge")
+    win_rates = [get_interval(duel["equal_length"]) for duel in read_duels(output).values()]
+    return [
+        judge["accuracy"]["low"] > 0.5 and judge["accuracy"]["value"] > judge["baseline_accuracy"]["value"],
+        any(value >= 0.6 and low > 0.5 for value, low, _ in win_rates),
+        all(compute_ability_change(output / name).value >= -0.03 for name in POLICIES),
+    ]
+
+
+def draw_curves(output: Path) -> Figure:
+    """Plot the gains in the training reward and in the judge's score against the KL from SFT."""
+    figure = Figure(figsize=(8, 3.2), layout="constrained")
+    reward_axes, judge_axes = figure.subplots(1, 2, sharex=True)
+    curves = read_curves(output)
+    for name, title in POLICIES.items():
+        curve = curves[name]
+        kl = np.square(curve["distance"])
+        gold = np.array(curve["gold"])
+        reward_axes.plot(kl, curve["proxy"], "o-", label=title)
+        judge_axes.errorbar(kl, gold, yerr=[gold - curve["low"], curve["high"] - gold], fmt="o-", capsize=2)
+    for axes, title in ((reward_axes, "Reward model"), (judge_axes, "Independent judge, with 95% intervals")):
+        axes.axhline(0, color="grey", linewidth=0.6)
+        axes.set(title=title, xlabel="KL from SFT, nats per response", ylabel="gain in score over SFT")
+    reward_axes.legend(frameon=False)
+    return figure
+
+
+def write_page(output: Path) -> Path:
+    """Fill the study's page, and write its chart."""
+    with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "hh", "font.size": 9}):
+        PAGE.with_suffix(".svg").write_text(svg(draw_curves(output)))
+    outcomes = zip(CRITERIA, check_criteria(output), strict=True)
+    parts = [
+        render_policies(output),
+        "![Reward and judge's score against KL](hh-pipeline.svg)",
+        render_reward_models(output),
+        "Criteria:",
+        "\n".join(f"- {criterion}: {MET[met]}" for criterion, met in outcomes),
+    ]
+    return fill(PAGE, "\n\n".join(parts))
+
+
 def main() -> None:
     """Run the pipeline, or write its page."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
@@ -56,6 +172,7 @@ def main() -> None:
     options = parser.parse_args()
     if options.stage == "run":
         raise SystemExit(run_recipe(options.data, options.output))
+    print(write_page(options.output))
 
 
 if __name__ == "__main__":

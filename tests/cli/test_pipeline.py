@@ -108,11 +108,11 @@ def test_the_recipe_is_valid_and_mistakes_are_one_line(tmp_path: Path) -> None:
 
 def test_inputs_reach_settings_and_commands_and_can_be_overridden():
     stages = {stage.name: stage.words for stage in plan_stages(load_pipeline(ROOT / "recipes/hh.yml"))}
-    assert resolve_arguments(stages["sft"][1:])[1].data.path == ("Anthropic/hh-rlhf",)
-    local = load_pipeline(ROOT / "recipes/hh.yml", ["inputs.pairs=sample:hh_pairs"])
+    assert resolve_arguments(stages["sft"][1:])[1].data.path == ("Anthropic/hh-rlhf:train[:860]",)
+    local = load_pipeline(ROOT / "recipes/hh.yml", ["inputs.pairs=sample:hh_pairs", "inputs.test_pairs=sample:kwise"])
     stages = {stage.name: stage.words for stage in plan_stages(local)}
     assert resolve_arguments(stages["sft"][1:])[1].data.path == ("sample:hh_pairs",)
-    assert stages["judge_accuracy"][2] == "sample:hh_pairs"
+    assert stages["judge_accuracy"][2] == "sample:kwise"
 
 
 @pytest.mark.slow
@@ -120,7 +120,10 @@ def test_the_hh_recipe_runs_to_its_end_on_tiny_models(tmp_path):
     overrides = [
         f"output={tmp_path / 'out'}",
         f"inputs.model={tiny.save(tmp_path / 'policy')}",
-        f"inputs.judge_model={tiny_encoders.save(tmp_path / 'encoder', 'modernbert')}",
+        f"inputs.reward_model={tiny_encoders.save(tmp_path / 'encoder', 'modernbert')}",
+        f"inputs.judge_model={tmp_path / 'policy'}",
+        "inputs.test_pairs=sample:helpdesk",
+        "stages.sft.max_steps=2",
         "inputs.pairs=sample:support",
         "inputs.judge_pairs=sample:hh_pairs",
         "shared.max_steps=2",

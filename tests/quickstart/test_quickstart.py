@@ -32,9 +32,11 @@ from preftune.quickstart import (
     CHINESE_MODEL,
     DEFAULT_DATA,
     DEFAULT_MODEL,
+    LEGACY_DATA,
     QuickstartConfig,
     apply_language_defaults,
     plan,
+    restore_legacy_data,
     results,
 )
 from preftune.quickstart.answers import (
@@ -339,6 +341,15 @@ def test_a_folder_with_other_data_is_refused_and_kept(tmp_path):
     assert {file.name: file.read_bytes() for file in tmp_path.iterdir()} == before
 
 
+def test_a_quickstart_that_began_with_the_former_default_data_keeps_it(tmp_path):
+    for sample in (LEGACY_DATA, DEFAULT_DATA):
+        output = tmp_path / sample.removeprefix("sample:")
+        plan.split_dataset(QuickstartConfig(data=sample), output / "data")
+        resumed = restore_legacy_data(QuickstartConfig(output=str(output)))
+        assert resumed.data.path == (sample,) and resumed.about_tone
+        plan.split_dataset(resumed, output / "data")
+
+
 def test_the_user_reads_which_columns_are_used_and_how_the_rows_are_divided(tmp_path, monkeypatch):
     monkeypatch.setattr(plan, "MAX_HELD_OUT", 160)
     rows = [
@@ -380,7 +391,7 @@ def test_bundled_answers_are_right_where_preferred_and_wrong_where_rejected():
         ], record.where
 
 
-@pytest.mark.parametrize(("sample", "count"), [(DEFAULT_DATA, 156), (CHINESE_DATA, 106)])
+@pytest.mark.parametrize(("sample", "count"), [(DEFAULT_DATA, 156), (LEGACY_DATA, 156), (CHINESE_DATA, 106)])
 def test_the_rule_for_tone_agrees_with_every_bundled_label(sample: str, count: int) -> None:
     records = formats.read(sample).examples
     assert len(records) == count
@@ -407,7 +418,7 @@ def test_the_headline_claims_no_more_than_the_interval(low, high, claim):
     assert right.sentence.lower() == f"{claim}it answers 71% of new questions right, before 34%.".lower()
     assert (
         tone.sentence
-        == f"{claim or 'It learned the tone from preferences: '}71% of its answers are friendly, before 34%."
+        == f"{claim or 'It learned the tone from preferences: '}71% of its answers are friendly and on topic, before 34%."
     )
     assert "+37 percentage points" in right.detail and "+37 percentage points" in tone.detail
 

@@ -213,7 +213,7 @@ def _update_state(output: Path, state: dict[str, Any], name: str, value: dict[st
 
 @command(
     "preftune run recipes/pipeline.yml",
-    "preftune run recipes/hh.yml --set inputs.pairs=train.jsonl --set inputs.judge_pairs=other.jsonl",
+    "preftune run recipes/hh.yml --set output=runs/hh-360m --set inputs.model=HuggingFaceTB/SmolLM2-360M-Instruct",
 )
 def run_pipeline(
     file: Annotated[Path, typer.Argument(metavar="FILE", help="File with the stages.", show_default=False)],

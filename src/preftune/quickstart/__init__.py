@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Literal
 
 from pydantic import Field
@@ -11,7 +12,9 @@ from preftune.config.file import Section
 from preftune.config.model_name import SMALL_MODEL, resolve_hub_id
 from preftune.config.run import DataConfig, Positive, Text
 
-DEFAULT_DATA, DEFAULT_MODEL = "sample:support", SMALL_MODEL
+DEFAULT_DATA, DEFAULT_MODEL = "sample:helpdesk", SMALL_MODEL
+LEGACY_DATA = "sample:support"
+"""The default of releases until c55b97f5. It has the same questions, but a small model cannot learn its answers."""
 CHINESE_DATA, CHINESE_MODEL = "sample:support-zh", "Qwen/Qwen3-0.6B"
 
 
@@ -47,7 +50,7 @@ class QuickstartConfig(Section):
     @property
     def about_tone(self) -> bool:
         """Whether the data is the bundled customer support set, with a friendly and a stiff answer to each question."""
-        return self.data.path in ((DEFAULT_DATA,), (CHINESE_DATA,))
+        return self.data.path in ((DEFAULT_DATA,), (LEGACY_DATA,), (CHINESE_DATA,))
 
 
 def apply_language_defaults(config: QuickstartConfig, language: str) -> QuickstartConfig:
@@ -62,4 +65,17 @@ def apply_language_defaults(config: QuickstartConfig, language: str) -> Quicksta
             config = config.model_copy(update={"data": DataConfig.model_validate(CHINESE_DATA)})
     if "model" not in explicit and config.data.path == (CHINESE_DATA,):
         config = config.model_copy(update={"model": CHINESE_MODEL})
+    return config
+
+
+def restore_legacy_data(config: QuickstartConfig) -> QuickstartConfig:
+    """Keep the former default data for a quickstart that began with it, so that the same command resumes it."""
+    from preftune.data import formats
+
+    held_out_file = Path(config.output) / "data" / "held-out.jsonl"
+    if "data" in config.model_fields_set or not held_out_file.is_file():
+        return config
+    legacy_answers = {record.responses[0].text for record in formats.read(LEGACY_DATA).examples}
+    if all(record.responses[0].text in legacy_answers for record in formats.read(held_out_file).examples):
+        return config.model_copy(update={"data": DataConfig.model_validate(LEGACY_DATA)})
     return config

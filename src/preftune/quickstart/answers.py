@@ -194,7 +194,7 @@ def _make_tone_rule(phrases: tuple[str, ...]) -> GradingRule:
     return GradingRule(
         _label_tones,
         "friendly",
-        "Do the answers have the wanted tone?",
+        "Are the answers friendly and on topic?",
         t(
             "An answer counts as friendly if it comes to an end, repeats neither itself nor other answers, "
             "and has none of these phrases: {phrases}. Whether its facts are right does not count: "

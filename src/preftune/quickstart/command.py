@@ -8,7 +8,13 @@ import typer
 
 from preftune.cli.common.commands import command
 from preftune.language import detect_terminal_language, t
-from preftune.quickstart import CHINESE_MODEL, DEFAULT_MODEL, QuickstartConfig, apply_language_defaults
+from preftune.quickstart import (
+    CHINESE_MODEL,
+    DEFAULT_MODEL,
+    QuickstartConfig,
+    apply_language_defaults,
+    restore_legacy_data,
+)
 
 
 @command(
@@ -34,6 +40,7 @@ def quickstart(
     config = apply_language_defaults(
         load_config(QuickstartConfig, None, parse_settings(words or []), files=True), detect_terminal_language()
     )
+    config = restore_legacy_data(config)
     intro = "[bold]Preftune quickstart[/bold]: {model} learns from {data}, then answers prompts that it has never seen."
     duration = ""
     if config.about_tone and config.model == DEFAULT_MODEL:

@@ -270,7 +270,7 @@ def _compute_reward_accuracy(recorder: _MetricRecorder, measured: QuickstartEval
             "length_accuracy",
             "Baseline: always the longer answer",
             count_response_tokens(held.tokenized),
-            "a model should do better than this",
+            "the preferred answer is the longer one",
         ),
     )
 
@@ -351,7 +351,7 @@ def make_accuracy_headline(before: Metric, after: Metric, gain: Metric) -> Headl
 
 def make_tone_headline(before: Metric, after: Metric, gain: Metric) -> Headline:
     """Write the headline for the fraction of friendly answers after SFT and after DPO; `gain` is the difference."""
-    shares = t("{after:.0%} of its answers are friendly, before {before:.0%}.", after.value, before.value)
+    shares = t("{after:.0%} of its answers are friendly and on topic, before {before:.0%}.", after.value, before.value)
     change = ""
     if gain.value is not None:
         change = t(" The preferences changed the share by {n} percentage points.", _format_points(gain.value))

@@ -22,7 +22,7 @@ from preftune.language import t
 from preftune.models import load
 from preftune.models.open import open_policy, open_reward_model
 from preftune.models.values import compute_response_values
-from preftune.quickstart import DEFAULT_MODEL, QuickstartConfig, plan
+from preftune.quickstart import DEFAULT_MODEL, QuickstartConfig, plan, restore_legacy_data
 from preftune.quickstart.answers import (
     GeneratedAnswer,
     find_faults,
@@ -31,6 +31,7 @@ from preftune.quickstart.answers import (
     mark_prompt_specific,
     select_grading_rule,
 )
+from preftune.quickstart.relevance import add_relevance_check
 from preftune.quickstart.results import MODEL_TITLES, HeldOutSet, QuickstartEvaluation, build_report
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.training.prepared import train_run
@@ -44,6 +45,7 @@ PRINTED_EXAMPLES = 2
 
 def run_quickstart(config: QuickstartConfig, console: Console) -> None:
     """Run all stages into `config.output` and write `report.html`. Finished stages are not repeated."""
+    config = restore_legacy_data(config)
     output = Path(config.output)
     device = find_device()
     if (
@@ -156,6 +158,8 @@ def _evaluate_answers(
     rule = select_grading_rule(config, held.examples)
     final_faults = find_faults(answers["dpo"])
     data_faults: list[str] = []
+    if rule is not None and config.about_tone:
+        rule = add_relevance_check(rule)
     if rule is None:
 
         def score(generated: Sequence[GeneratedAnswer]) -> np.ndarray:

@@ -9,7 +9,7 @@ from preftune.methods.reward import BaseRewardOptions
 from preftune.models import load
 
 ENCODER_LR = 1e-4
-"""The learning rate of encoder reward models; docs/studies/reward-models.md says how it was chosen."""
+"""The learning rate of encoder reward models; docs/studies/defaults.md says how it was chosen."""
 
 Config = TypeVar("Config", bound=RunConfig)
 
