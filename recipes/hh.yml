@@ -57,6 +57,8 @@ stages:
     lora: {rank: 16}
     lr: 5e-4
     prompts_per_step: 8
+    max_length: 2048  # best-of-N refuses a prompt that is too long; the other methods skip it
+    tokens_per_microbatch: 2048
     ability_test: true
   judge:
     use: reward

@@ -66,6 +66,14 @@ def test_finished_stages_are_skipped_and_changed_ones_run_anew(tmp_path: Path) -
     assert len(again(Commands(), dpo=2)[1]) == 2 and len(again(Commands(), dpo=2, sft=2)[1]) == 3
 
 
+def test_a_stage_is_not_changed_by_the_file_that_it_wrote(tmp_path: Path) -> None:
+    run_stages(pipeline(tmp_path), Commands(), Console(quiet=True))
+    (tmp_path / "out/score/x").write_text("scores")
+    repeated = Commands()
+    run_stages(pipeline(tmp_path), repeated, Console(quiet=True))
+    assert repeated.ran == []
+
+
 @pytest.mark.long
 def test_a_pipeline_with_a_small_model(tmp_path: Path) -> None:
     tiny.save(tmp_path / "model")

@@ -188,7 +188,8 @@ def _hash_stage_inputs(stage: PipelineStage, earlier: dict[str, str]) -> str:
     digest = hashlib.sha256(json.dumps([stage.words, [earlier[name] for name in stage.reads]]).encode())
     for word in re.findall(r"[^\s\"'\[\],{}=]+", " ".join(stage.words)):
         path = Path(word.partition("#")[0])
-        if not any(name in path.parts for name in earlier) and path.is_file():
+        is_stage_output = any(name in path.parts for name in (*earlier, stage.name))
+        if not is_stage_output and path.is_file():
             digest.update(bytes.fromhex(file_sha256(path)))
     return digest.hexdigest()
 
