@@ -1,9 +1,9 @@
-# The RLHF pipeline on Anthropic's HH data: SFT, a reward model, then DPO, PPO and best-of-N. About an hour on two CPU cores.
+# The RLHF pipeline on Anthropic's HH data: SFT, a reward model, then DPO, PPO and best-of-N. About 90 minutes of CPU time.
 #   preftune run recipes/hh.yml
 # With local files, which must not share prompts: preftune run recipes/hh.yml --set inputs.pairs=train.jsonl --set inputs.judge_pairs=other.jsonl --set inputs.test_pairs=test.jsonl
 # The policies are scored by a judge that none of them was trained against: another architecture, trained on other pairs.
 # `comparison/comparison.html` has the answers and the length-controlled win rates. `curve/index.html` plots reward against KL.
-# The data contains offensive text. Results: docs/studies/hh-pipeline.md.
+# The data contains offensive text. Read the answers: in docs/studies/hh-pipeline.md, PPO learned to refuse everything.
 
 output: runs/hh
 inputs:
@@ -43,7 +43,7 @@ stages:
     method: {critic: shared, lam: 1.0, kl: 0.03}
     rollout: {n: 2, prompts: 16, max_new_tokens: 64}
     eval_data: "input:test_pairs"  # the prompts of the curve
-    eval_limit: 64
+    eval_limit: 64  # those that fit max_length are used
     lora: {rank: 16}
     lr: 3e-4
     max_steps: 36
@@ -71,5 +71,7 @@ stages:
     preftune compare stage:dpo stage:ppo stage:bon stage:sft --prompts input:test_pairs --limit 200
     --judge stage:judge --max-new-tokens 64 --output stage:comparison/
   curve: >-
-    preftune overoptimisation stage:ppo/ --beside stage:dpo/ --beside stage:bon/ --gold stage:judge -n 1
-    --output stage:curve/index.html
+    preftune overoptimisation stage:ppo/ --beside stage:dpo/ --gold stage:judge -n 1 --output stage:curve/index.html
+  bon_kl: >-
+    preftune evaluate stage:bon input:test_pairs --suite answers --reference stage:sft --limit 64 -n 1 --temperature 1
+    --max-new-tokens 64 --precision auto --output stage:bon_kl/metrics.json

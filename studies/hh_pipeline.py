@@ -27,7 +27,7 @@ from studies.human_pairs import SOURCES, read_pairs, shuffle_pairs, write_pairs
 from studies.study import table
 from studies.study_page import MET, fill, percent, points, svg
 
-# The recipe's settings and the criteria below were committed before the first run. Do not edit the criteria.
+# The criteria were committed before the first run. Do not edit them.
 CRITERIA = (
     "The judge's test accuracy has a 95% interval above 50%, and is above the length baseline",
     "At least one of DPO, PPO and best-of-N has a length-controlled win rate of 60% or more against SFT, "
@@ -69,9 +69,9 @@ def get_interval(estimate: dict[str, Any]) -> tuple[float, float, float]:
     return value, low, high
 
 
-def read_accuracy(output: Path, stage: str) -> dict[str, Any]:
-    """Return a reward model's test metrics by key."""
-    return {figure["key"]: figure for figure in read_json(output / f"{stage}_accuracy" / "metrics.json")["figures"]}
+def read_metrics(output: Path, stage: str) -> dict[str, Any]:
+    """Return the metrics of an evaluation stage by key."""
+    return {figure["key"]: figure for figure in read_json(output / stage / "metrics.json")["figures"]}
 
 
 def read_duels(output: Path) -> dict[str, Any]:
@@ -81,7 +81,7 @@ def read_duels(output: Path) -> dict[str, Any]:
 
 
 def read_curves(output: Path) -> dict[str, Any]:
-    """Return each policy's KL and rewards, by checkpoint."""
+    """Return the KL and rewards of PPO and DPO, by checkpoint. Best-of-N keeps no checkpoints."""
     ppo = read_json(output / "curve" / "index.json")
     return {"ppo": ppo, **ppo["beside"]}
 
@@ -97,31 +97,31 @@ def render_reward_models(output: Path) -> str:
     """Tabulate the test accuracy of the reward model and of the judge."""
     rows = []
     for stage, title in (("reward", "reward model: MiniLM-L6, length-debiased"), ("judge", "judge: SmolLM2-135M")):
-        metrics = read_accuracy(output, stage)
+        metrics = read_metrics(output, f"{stage}_accuracy")
         accuracy = percent(get_interval(metrics["accuracy"]))
         baseline = f"{metrics['baseline_accuracy']['value']:.1%}"
         rows.append([title, accuracy, baseline, points(get_interval(metrics["more_than_length"]))])
-    return table(["model", "test accuracy", "always the shorter response", "lead"], rows)
+    return table(["model", "test accuracy", "length baseline", "lead"], rows)
 
 
 def render_policies(output: Path) -> str:
     """Tabulate each policy's win rates against SFT, its KL and its forgetting."""
     duels = read_duels(output)
-    curves = read_curves(output)
+    kl = {name: curve["distance"][-1] ** 2 for name, curve in read_curves(output).items()}
+    kl["bon"] = read_metrics(output, "bon_kl")["kl"]["value"]
     rows = []
     for name, title in POLICIES.items():
         win_rates = [percent(get_interval(duels[name][key])) for key in ("equal_length", "win_rate")]
-        kl = f"{curves[name]['distance'][-1] ** 2:.1f}"
         ability = compute_ability_change(output / name)
         change = points((ability.value, ability.low, ability.high))
-        rows.append([title, *win_rates, f"{duels[name]['longer']:.0%}", kl, change])
+        rows.append([title, *win_rates, f"{duels[name]['longer']:.0%}", f"{kl[name]:.1f}", change])
     head = ["policy", "length-controlled win rate", "win rate", "longer than SFT", "KL, in nats", "general ability"]
     return table(head, rows)
 
 
 def check_criteria(output: Path) -> list[bool]:
     """Return whether each of the `CRITERIA` is met."""
-    judge = read_accuracy(output, "judge")
+    judge = read_metrics(output, "judge_accuracy")
     win_rates = [get_interval(duel["equal_length"]) for duel in read_duels(output).values()]
     return [
         judge["accuracy"]["low"] > 0.5 and judge["accuracy"]["value"] > judge["baseline_accuracy"]["value"],
@@ -134,12 +134,10 @@ def draw_curves(output: Path) -> Figure:
     """Plot the gains in the training reward and in the judge's score against the KL from SFT."""
     figure = Figure(figsize=(8, 3.2), layout="constrained")
     reward_axes, judge_axes = figure.subplots(1, 2, sharex=True)
-    curves = read_curves(output)
-    for name, title in POLICIES.items():
-        curve = curves[name]
+    for name, curve in read_curves(output).items():
         kl = np.square(curve["distance"])
         gold = np.array(curve["gold"])
-        reward_axes.plot(kl, curve["proxy"], "o-", label=title)
+        reward_axes.plot(kl, curve["proxy"], "o-", label=POLICIES[name])
         judge_axes.errorbar(kl, gold, yerr=[gold - curve["low"], curve["high"] - gold], fmt="o-", capsize=2)
     for axes, title in ((reward_axes, "Reward model"), (judge_axes, "Independent judge, with 95% intervals")):
         axes.axhline(0, color="grey", linewidth=0.6)

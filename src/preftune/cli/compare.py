@@ -132,24 +132,29 @@ def _print_comparison(comparison: Comparison) -> None:
 
 
 def warn_of_degenerate_answers(found: ModelAnswers, *, new: bool) -> list[str]:
-    """Return a warning for each model with empty or repetitive answers.
+    """Return a warning for each model with empty, repetitive or identical answers.
 
     With `new`, the second model is the first one after training, and it is also checked for answers that now all begin
     alike (mode collapse).
     """
-    from preftune.evaluation.degeneration import count_degenerate, describe_degeneration
+    from preftune.evaluation.degeneration import count_collapsed, count_degenerate, describe_degeneration
 
     texts_by_model = []
     for index in range(len(found.names)):
         texts_by_model.append([record.responses[index].text for record in found.records])
+    collapse_template = "{name}: {n} of {all} answers are the same. Read them before you trust a win rate."
     if new:
         warning = describe_degeneration(*texts_by_model)
+        if not warning and (count := count_collapsed(texts_by_model[1])):
+            warning = t(collapse_template, name=found.names[1], n=count, all=len(found.records))
         return [warning] if warning else []
     template = "{name}: {n} of {all} answers are empty or repeat themselves."
     warnings = []
     for name, texts in zip(found.names, texts_by_model, strict=True):
         if count := count_degenerate(texts):
             warnings.append(t(template, name=name, n=count, all=len(texts)))
+        elif count := count_collapsed(texts):
+            warnings.append(t(collapse_template, name=name, n=count, all=len(texts)))
     return warnings
 
 

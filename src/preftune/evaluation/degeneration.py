@@ -17,6 +17,8 @@ DEGENERATE_WARNING_THRESHOLD = 0.1, 3
 """The fraction and the number of degenerate responses that must both be reached for a warning."""
 SAME_OPENING_SHARE = 0.5
 """The fraction of responses with the same first word that triggers a warning."""
+COLLAPSE_WARNING_THRESHOLD = 0.8, 10
+"""The fraction and the number of identical responses that must both be reached for a warning."""
 _WORD = re.compile(r"[\u3400-\u9fff]|\w+")
 
 
@@ -53,6 +55,14 @@ def count_degenerate(texts: Sequence[str]) -> int:
     """Count the responses that are empty or repetitive. Returns 0 below `DEGENERATE_WARNING_THRESHOLD`."""
     share, fewest = DEGENERATE_WARNING_THRESHOLD
     count = sum(not text or repetition_rate(text) > MAX_REPETITION for text in map(strip_reasoning, texts))
+    return count if count >= max(fewest, share * len(texts)) else 0
+
+
+def count_collapsed(texts: Sequence[str]) -> int:
+    """Count the responses with the same words as the most common one. Returns 0 below `COLLAPSE_WARNING_THRESHOLD`."""
+    share, fewest = COLLAPSE_WARNING_THRESHOLD
+    copies = Counter(tuple(split_words(strip_reasoning(text).casefold())) for text in texts)
+    count = max(copies.values(), default=0)
     return count if count >= max(fewest, share * len(texts)) else 0
 
 
