@@ -135,6 +135,11 @@ def read_margins(output: Path, name: str, candidate: str) -> list[np.ndarray]:
     return [beta * (ours - theirs) for ours, theirs in zip(margins, read_margins(output, name, "reference"))]
 
 
+def is_finished(output: Path, name: str, search: Search) -> bool:
+    """Return whether every candidate of a search has run on every source."""
+    return all(len(read_margins(output, name, candidate)) == len(SOURCES) for candidate in search.candidates)
+
+
 def render_search(data: Path, output: Path, name: str) -> str:
     """Tabulate each finished candidate's validation loss and accuracy, and its gain over the first candidate."""
     search = SEARCHES[name]
@@ -168,7 +173,8 @@ def main() -> None:
     parser.add_argument("--output", type=Path, default=ROOT / "runs" / "defaults")
     options = parser.parse_args()
     if options.stage == "write":
-        tables = [render_search(options.data, options.output, name) for name in SEARCHES]
+        finished = [name for name, search in SEARCHES.items() if is_finished(options.output, name, search)]
+        tables = [render_search(options.data, options.output, name) for name in finished]
         print(fill(ROOT / "docs" / "studies" / "defaults.md", "\n\n".join(tables)))
         return
     run_search(options.data, options.output, options.stage)

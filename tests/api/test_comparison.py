@@ -251,7 +251,8 @@ def test_an_empty_answer_loses(tmp_path: Path) -> None:
         outcome = result.verdicts.outcomes[0, 1]
         assert outcome[:6].tolist() == [0.5, 0, 0, 0, 0, 0] and len(outcome) == 12
     assert warn_of_degenerate_answers(result.answers, new=False) == [
-        "a: 6 of 12 answers are empty or repeat themselves."
+        "a: 6 of 12 answers are empty or repeat themselves.",
+        "b: 11 of 12 answers are the same. Read them before you trust a win rate.",
     ]
 
 
