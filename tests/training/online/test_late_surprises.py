@@ -63,14 +63,9 @@ def test_a_prompt_that_fills_the_models_window_is_noticed_before_the_first_step(
     rows = [{"messages": [{"role": "user", "content": "Say" + "!" * length}]} for length in (1, 2, 40, 3)]
     (place / "prompts.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
     words = small.words(place, tmp_path / "run", method, "max_length=80", "eval_fraction=0", "max_steps=1")
-    if method == "grpo":
-        assert runs.train(words) == 0
-        assert "1 of 4 prompts are left out: they fill the 32 tokens that the model can read" in " ".join(
-            capfd.readouterr().err.split()
-        )
-    else:
-        with pytest.raises(UserError, match=r"prompts.jsonl:3: the prompt alone fills the 32 tokens"):
-            runs.train(words)
+    assert runs.train(words) == 0
+    shown = " ".join(capfd.readouterr().err.split())
+    assert "1 of 4 prompts are left out: they fill the 32 tokens that the model can read" in shown
 
 
 @pytest.mark.parametrize(

@@ -403,3 +403,13 @@ def test_rows_with_the_same_prompt_get_responses_of_their_own(tmp_path: Path) ->
     sampled = formats.read(tmp_path / "run" / "rounds" / "1" / "samples.jsonl").examples
     texts = [response.text for example in sampled for response in example.responses]
     assert len(texts) == len(set(texts)) == 6
+
+
+def test_a_prompt_that_fills_max_length_is_skipped_and_reported(place, tmp_path, capfd):
+    file = tmp_path / "prompts.jsonl"
+    prompts = ["one", "two", "long " * 100, "four"]
+    file.write_text("".join(json.dumps({"prompt": prompt}) + "\n" for prompt in prompts))
+    assert run(["check", *words(place, tmp_path / "run", "bon", f"data={file}", "eval_fraction=0")]) == 0
+    shown = " ".join("".join(capfd.readouterr()).split())
+    assert "1 of 4 prompts are left out: the prompt alone fills max_length (64)" in shown
+    assert "3 to train on" in shown

@@ -29,6 +29,7 @@ from preftune.training.check import CheckResult, render_prompt
 from preftune.training.prepared import PreparedRun
 from preftune.training.rounds.rounds import RoundsLoop, make_round_config
 from preftune.training.setup import (
+    abbreviate_list,
     get_context_window,
     hash_reference_and_template,
     locate_model_and_tokenizer,
@@ -55,15 +56,14 @@ class RoundsRun(PreparedRun):
             # Make it explicit: a round could not always infer it from the selected responses alone.
             data = config.data.model_copy(update={"template": "none"})
             self.config = config = config.model_copy(update={"data": data})
-        require_room_for_response(
-            [*self.prompts, *self.held_out],
-            self.tokenizer,
-            config.max_length,
-            get_context_window(self.source, config.rollout.engine),
+        window = get_context_window(self.source, config.rollout.engine)
+        self.prompts, too_long = drop_prompts_without_room(self.prompts, self.tokenizer, config.max_length, window)
+        self.held_out, held_out_too_long = drop_prompts_without_room(
+            self.held_out, self.tokenizer, config.max_length, window
         )
         self.compute = compute_dtype(config.precision, world.device)
         self.judge = open_and_test_judge(config, self.compute, world.device, [*self.prompts, *self.held_out])
-        self.notices = [*notices, *self.judge.notices]
+        self.notices = [*notices, *too_long, *held_out_too_long, *self.judge.notices]
         self.example = render_prompt(self.tokenizer, self.prompts[0])
         self.learns_from = splits.train.examples
         self.hashes = (
@@ -115,6 +115,32 @@ class RoundsRun(PreparedRun):
             )
             say(t(line, gain["change"], gain["low"], gain["high"], gain["prompts"]))
         say(t("Done: {output}/final is a plain Hugging Face model.", config.output))
+
+
+def drop_prompts_without_room(
+    prompts: list[Example], tokenizer: ChatTokenizer, max_length: int, window: float
+) -> tuple[list[Example], list[str]]:
+    """Return the prompts that leave room for a response, and a notice about the rest. Raises UserError if none does."""
+    limit = min(max_length, window)
+    kept = []
+    dropped = []
+    for example in prompts:
+        if len(tokenizer.encode_prompt(example.prompt, example.tools)) < limit:
+            kept.append(example)
+        else:
+            dropped.append(example.where)
+    if not dropped:
+        return prompts, []
+    if not kept:
+        require_room_for_response(prompts, tokenizer, max_length, window)
+    if window <= max_length:
+        why = t("they fill the {window} tokens that the model can read", window)
+    else:
+        why = t("the prompt alone fills max_length ({max_length})", max_length)
+    places = abbreviate_list(dropped)
+    return kept, [
+        t("{n} of {all} prompts are left out: {why}: {places}", len(dropped), len(prompts), why, places) + "."
+    ]
 
 
 def require_room_for_response(
