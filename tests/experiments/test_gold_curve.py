@@ -137,3 +137,15 @@ def test_a_page_of_a_curve_that_may_never_fall_is_valid_json(
     refuse = lambda name: pytest.fail(f"{name} is no JSON")
     found = json.loads((tmp_path / "overoptimisation.json").read_text(), parse_constant=refuse)["fit"]
     assert found["high"] is None and f"interval {found['low'] ** 2:.3g} or more" in capsys.readouterr().out
+
+
+def test_kl_keeps_rising_when_a_collapsed_policy_lowers_the_k3_estimate(tmp_path):
+    estimates = [(0.0, 0.0), (-0.1, 0.25), (6.0, 6.25), (9.0, 3.7)]
+    rows = [
+        {"step": step, "kind": "train", "score": step, "gold": step, "kl_response": k1, "kl_response_k3": k3}
+        for step, (k1, k3) in enumerate(estimates)
+    ]
+    (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    (tmp_path / "run.json").write_text("{}")
+    assert run(["overoptimisation", str(tmp_path)]) == 0
+    assert json.loads((tmp_path / "overoptimisation.json").read_text())["distance"] == [0.0, 0.5, 2.5, 3.0]

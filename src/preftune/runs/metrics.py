@@ -168,3 +168,13 @@ def _write_all(file: BinaryIO, line: bytes) -> None:
         written = file.write(rest)
         failpoint("metrics.written")
         rest = rest[written:]
+
+
+def estimate_response_kl(row: Mapping[str, Any]) -> float | None:
+    """Return a row's KL from the reference in nats per response, or None if it has none.
+
+    This is the larger of the two logged estimates. k3 has less noise near the reference, but it depends on tokens that
+    a collapsed policy no longer samples, and then falls while the true KL rises.
+    """
+    estimates = [row.get(key) for key in ("kl_response", "kl_response_k3")]
+    return max((float(value) for value in estimates if isinstance(value, int | float)), default=None)

@@ -595,6 +595,8 @@ def test_alarms_of_the_pure_function() -> None:
         monitor.detect_reward_hacking(history(4, score=flat, kl_response_k3=lambda i: 3 * i), bound) or ""
     ), "whatever the score"
     assert monitor.detect_reward_hacking(history(4, score=flat, kl_response_k3=lambda i: 4), bound) is None
+    collapsed = history(4, score=flat, kl_response=lambda i: 7, kl_response_k3=lambda i: 4)
+    assert "KL to the reference is 7 nats" in monitor.detect_reward_hacking(collapsed, bound)
 
 
 ALARMED = (

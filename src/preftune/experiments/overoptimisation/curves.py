@@ -18,7 +18,7 @@ from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.judges.selection import best_of_n_kl_bound, best_of_n_sizes, best_of_n_value, get_response_scores
 from preftune.language import t
-from preftune.runs.metrics import METRICS_FILE, read_metrics
+from preftune.runs.metrics import METRICS_FILE, estimate_response_kl, read_metrics
 from preftune.statistics import clustered_mean_ci
 
 CurveForm = Literal["best_of_n", "rl"]
@@ -208,7 +208,7 @@ def build_curve_from_metrics(rows: Sequence[Mapping[str, Any]]) -> GoldCurve:
             return column(key) - initial_gold
         return None
 
-    kl = np.array([_get_kl(row) for row in rows], dtype=float)
+    kl = np.array([estimate_response_kl(row) for row in rows], dtype=float)
     return GoldCurve(
         "rl",
         np.sqrt(np.maximum(kl, 0)),
@@ -221,12 +221,8 @@ def build_curve_from_metrics(rows: Sequence[Mapping[str, Any]]) -> GoldCurve:
 
 
 def _has_scores_and_kl(row: Mapping[str, Any]) -> bool:
-    return all(isinstance(row.get(key), int | float) for key in ("gold", "score")) and _get_kl(row) is not None
-
-
-def _get_kl(row: Mapping[str, Any]) -> float | None:
-    value = row.get("kl_response_k3", row.get("kl_response"))
-    return float(value) if isinstance(value, int | float) else None
+    has_scores = all(isinstance(row.get(key), int | float) for key in ("gold", "score"))
+    return has_scores and estimate_response_kl(row) is not None
 
 
 def build_best_of_n_curve(examples: Sequence[Example], proxy: str, gold: str) -> GoldCurve:

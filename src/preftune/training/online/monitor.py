@@ -14,6 +14,7 @@ from preftune.language import listed, t
 from preftune.losses.policy_gradient import explained_variance
 from preftune.methods.advantages import RolloutTensors
 from preftune.methods.online import OnlineSettings
+from preftune.runs.metrics import estimate_response_kl
 from preftune.training.online.rollout import get_generated_tokens, pad_token_values
 
 Metrics = dict[str, float]
@@ -186,7 +187,7 @@ def detect_reward_hacking(history: Sequence[Metrics], config: AlarmConfig) -> st
     first = history[:window]
     last = history[-window:]
     reasons = []
-    kl = _mean(last, "kl_response_k3")
+    kl = estimate_response_kl({key: _mean(last, key) for key in ("kl_response", "kl_response_k3")})
     if config.kl is not None and kl is not None and kl > config.kl:
         reasons.append(t("KL to the reference is {kl:.3g} nats a response, above {most:g}", kl, config.kl))
     before = _mean(first, "score")

@@ -18,7 +18,15 @@ from preftune.training.learner import StepResult
 from preftune.training.online.monitor import detect_reward_hacking
 from preftune.training.online.rollout import ScoredGroup
 
-ALARM_METRICS = ("score", "gold", "gold_agreement", "reference_perplexity", "response_tokens", "kl_response_k3")
+ALARM_METRICS = (
+    "score",
+    "gold",
+    "gold_agreement",
+    "reference_perplexity",
+    "response_tokens",
+    "kl_response",
+    "kl_response_k3",
+)
 """The metrics of each rollout that the reward hacking alarm uses."""
 
 
