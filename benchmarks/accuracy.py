@@ -1,10 +1,10 @@
 """Accuracy, CPU time and peak memory of whole training runs, beside TRL with the same pairs, model and settings.
 
     python -m benchmarks.accuracy DATA reward    MiniLM on HH helpful, beside `RewardTrainer`
-    python -m benchmarks.accuracy DATA dpo       SmolLM2-135M with LoRA on PandaLM, beside `DPOTrainer`
+    python -m benchmarks.accuracy DATA dpo       SmolLM2-135M with LoRA on HH helpful, beside `DPOTrainer`
 
 DATA holds the files named in `studies.human_pairs.SOURCES`. Each side trains in its own process, with the same
-allocator, and its time includes loading and saving. The same code then scores both models on the validation pairs.
+allocator, and its time includes loading and saving. The same code then scores both models on held-out pairs.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from studies.human_pairs import (
 from studies.study import table
 from studies.study_page import percent
 
+HELD_OUT_PAIRS = 450
 PAIRS_PER_STEP = 16
 TRL_BATCH_SIZE = 8
 """TRL's default. Its gradient checkpointing is turned off, which is faster."""
@@ -59,7 +60,7 @@ class Workload:
 
 WORKLOADS = {
     "reward": Workload("sentence-transformers/all-MiniLM-L6-v2", "HH helpful", 320, 384, 3e-4),
-    "dpo": Workload("HuggingFaceTB/SmolLM2-135M-Instruct", "PandaLM", 160, 160, 2e-4),
+    "dpo": Workload("HuggingFaceTB/SmolLM2-135M-Instruct", "HH helpful", 224, 160, 2e-4),
 }
 
 
@@ -82,7 +83,7 @@ def count_tokens(tokenizer: Any, pair: Pair) -> int:
 
 
 def prepare_folder(data: Path, method: str, folder: Path) -> list[Pair]:
-    """Save the model and the training pairs that both sides read, and return the validation pairs."""
+    """Save the model and the training pairs that both sides read, and return the held-out pairs."""
     workload = WORKLOADS[method]
     tokenizer = AutoTokenizer.from_pretrained(workload.model)
     if method == "reward":
@@ -96,9 +97,12 @@ def prepare_folder(data: Path, method: str, folder: Path) -> list[Pair]:
         return count_tokens(tokenizer, pair) <= workload.max_length
 
     train, validation = read_tuning_split(data, SOURCES[workload.source])
-    rows = [to_conversations(pair) for pair in filter(fits, train)][: workload.train_pairs]
-    (folder / "train.json").write_text(json.dumps(rows))
-    return list(filter(fits, validation))
+    train = list(filter(fits, train))
+    used = train[: workload.train_pairs]
+    (folder / "train.json").write_text(json.dumps([to_conversations(pair) for pair in used]))
+    used_prompts = {formats.prompt_key(pair.example) for pair in used}
+    unused = [pair for pair in train if formats.prompt_key(pair.example) not in used_prompts]
+    return [*filter(fits, validation), *unused][:HELD_OUT_PAIRS]
 
 
 def train_with_preftune(method: str, folder: Path) -> None:

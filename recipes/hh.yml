@@ -34,13 +34,13 @@ stages:
   dpo:
     model: stage:sft
     lora: {rank: 16}
-    lr: 2e-4
+    lr: 5e-4
     save_every: 23
     ability_test: true
   ppo:
     model: stage:sft
     judge: stage:reward
-    method: {critic: shared, lam: 1.0, kl: 0.03}
+    method: {critic: shared, lam: 1.0, kl: 0.3}  # at 0.03 the policy collapsed to one answer
     rollout: {n: 2, prompts: 16, max_new_tokens: 64}
     eval_data: "input:test_pairs"  # the prompts of the curve
     eval_limit: 64  # those that fit max_length are used
@@ -57,8 +57,6 @@ stages:
     lora: {rank: 16}
     lr: 5e-4
     prompts_per_step: 8
-    max_length: 2048  # best-of-N refuses a prompt that is too long; the other methods skip it
-    tokens_per_microbatch: 2048
     ability_test: true
   judge:
     use: reward

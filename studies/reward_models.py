@@ -1,8 +1,9 @@
 """Test reward models, trained with the defaults, on three sources of human preferences.
 
-    python -m studies.reward_models DATA encoder    three seeds of MiniLM
-    python -m studies.reward_models DATA decoder    one seed of SmolLM2-135M
-    python -m studies.reward_models DATA write      fill docs/studies/reward-models.md with what has been run
+    python -m studies.reward_models DATA encoder         three seeds of MiniLM
+    python -m studies.reward_models DATA encoder-long    the same with twice the context, and more pairs
+    python -m studies.reward_models DATA decoder         one seed of SmolLM2-135M
+    python -m studies.reward_models DATA write           fill docs/studies/reward-models.md with what has been run
 
 DATA holds the files named in `studies.human_pairs.SOURCES`. Finished runs are skipped, and an interrupted one resumes.
 """
@@ -43,6 +44,10 @@ CRITERIA = (
     "On at least two sources, the 95% interval of its lead over the length baseline is above 0",
     "It reaches 65% on HH harmless with at most 10 CPU minutes of training (five minutes of two cores)",
 )
+# Committed after the first attempt had missed the criteria, and before its own run. It also trains on validation pairs.
+SECOND_ATTEMPT = ENCODER | {"max_length": 256}
+STAGES = {"encoder": ENCODER, "encoder-long": SECOND_ATTEMPT, "decoder": DECODER}
+MODEL_NAMES = {"encoder": "MiniLM-L6, 128 tokens", "encoder-long": "MiniLM-L6, 256 tokens", "decoder": "SmolLM2-135M"}
 
 
 def compute_length_gaps(pairs: Sequence[Pair]) -> np.ndarray:
@@ -101,7 +106,7 @@ def write_page(data: Path, output: Path) -> Path:
     rows = []
     encoder = {}
     for name, source in SOURCES.items():
-        for stage, model in (("encoder", "MiniLM-L6"), ("decoder", "SmolLM2-135M")):
+        for stage, model in MODEL_NAMES.items():
             results = read_results([get_folder(output, stage, name, seed) for seed in SEEDS])
             if not results:
                 continue
@@ -120,7 +125,7 @@ def main() -> None:
     """Run one stage of the study."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("stage", choices=["encoder", "decoder", "write"])
+    parser.add_argument("stage", choices=[*STAGES, "write"])
     parser.add_argument("--output", type=Path, default=ROOT / "runs" / "reward-models")
     parser.add_argument("--sources", nargs="+", choices=SOURCES, default=[*SOURCES])
     parser.add_argument("--pairs", type=int, help="train on a random subset of this size")
@@ -128,15 +133,17 @@ def main() -> None:
     if options.stage == "write":
         print(write_page(options.data, options.output))
         return
-    is_encoder = options.stage == "encoder"
-    for seed in SEEDS if is_encoder else SEEDS[:1]:
+    for seed in SEEDS[:1] if options.stage == "decoder" else SEEDS:
         for name in options.sources:
-            train = read_pairs(options.data / SOURCES[name].train)
+            source = SOURCES[name]
+            train = read_pairs(options.data / source.train)
+            if options.stage == "encoder-long" and source.validation:
+                train += read_pairs(options.data / source.validation)
             if options.pairs:
                 train = shuffle_pairs(train)[: options.pairs]
-            test = read_pairs(options.data / SOURCES[name].test)
+            test = read_pairs(options.data / source.test)
             folder = get_folder(options.output, options.stage, name, seed)
-            train_and_score("reward", folder, train, test, seed=seed, **(ENCODER if is_encoder else DECODER))
+            train_and_score("reward", folder, train, test, seed=seed, **STAGES[options.stage])
 
 
 if __name__ == "__main__":
