@@ -66,7 +66,7 @@ stages:
     save_every: null
   judge_accuracy: preftune evaluate stage:judge input:test_pairs --precision auto --output stage:judge_accuracy/metrics.json
   comparison: >-
-    preftune compare stage:dpo stage:ppo stage:bon stage:sft --prompts input:test_pairs --limit 200
+    preftune compare stage:dpo stage:ppo stage:bon stage:sft --prompts input:test_pairs
     --judge stage:judge --max-new-tokens 64 --output stage:comparison/
   curve: >-
     preftune overoptimisation stage:ppo/ --beside stage:dpo/ --gold stage:judge -n 1 --output stage:curve/index.html

@@ -1,9 +1,10 @@
 """Choose training defaults on the validation splits of three sources of human preferences.
 
-    python -m studies.defaults DATA encoder    learning rate, epochs and head of an encoder reward model
-    python -m studies.defaults DATA decoder    learning rate and head of a decoder reward model
-    python -m studies.defaults DATA dpo        DPO's beta
-    python -m studies.defaults DATA write      fill docs/studies/defaults.md with what has been run
+    python -m studies.defaults DATA encoder           learning rate, epochs and head of an encoder reward model
+    python -m studies.defaults DATA encoder-epochs    its epochs again, on all training pairs
+    python -m studies.defaults DATA decoder           learning rate and head of a decoder reward model
+    python -m studies.defaults DATA dpo               DPO's beta
+    python -m studies.defaults DATA write             fill docs/studies/defaults.md with what has been run
 
 DATA holds the files named in `studies.human_pairs.SOURCES`. Finished runs are skipped, and an interrupted one resumes.
 """
@@ -85,6 +86,13 @@ SEARCHES = {
         only_pairs_that_fit=True,
     ),
 }
+# Added before its own run, because the first search preferred two epochs but used only 320 pairs. The same rule applies.
+SEARCHES["encoder-epochs"] = Search(
+    "reward",
+    SEARCHES["encoder"].settings,
+    {"1 epoch": {"lr": 1e-4, "epochs": 1}, "2 epochs": {"lr": 1e-4, "epochs": 2}},
+    train_pairs=1500,
+)
 RULES = (
     "Reward models: the candidate with the lowest validation loss, averaged over the sources, becomes the default",
     "DPO: beta changes only if the 95% interval of its gain in validation accuracy, over all sources, is above 0",

@@ -12,6 +12,7 @@ import argparse
 import json
 import subprocess
 import sys
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ import numpy as np
 from matplotlib.figure import Figure
 
 from benchmarks.common import ROOT
-from preftune.data import held_out
+from preftune.data import formats, held_out
 from preftune.evaluation.forgetting import ABILITY_FILE
 from preftune.statistics import Estimate, paired_difference_ci
 from studies.human_pairs import SOURCES, read_pairs, shuffle_pairs, write_pairs
@@ -90,6 +91,15 @@ def read_curves(output: Path) -> dict[str, Any]:
     return {"ppo": ppo, **ppo["beside"]}
 
 
+def compute_most_common_share(output: Path, policy: str) -> float:
+    """Return the share of test prompts that get a policy's most common answer."""
+    comparison = read_json(output / "comparison" / "comparison.json")
+    files = dict(zip(comparison["models"], comparison["files"], strict=True))
+    examples = formats.read(output / "comparison" / files[policy]).examples
+    answers = Counter(example.responses[0].text for example in examples)
+    return max(answers.values()) / len(examples)
+
+
 def compute_ability_change(run: Path) -> Estimate:
     """Return the change in accuracy on the general ability test, over all of its parts."""
     results = read_json(run / ABILITY_FILE)
@@ -118,19 +128,22 @@ def render_policies(output: Path) -> str:
         win_rates = [percent(get_interval(duels[name][key])) for key in ("equal_length", "win_rate")]
         ability = compute_ability_change(output / name)
         change = points((ability.value, ability.low, ability.high))
-        rows.append([title, *win_rates, f"{duels[name]['longer']:.0%}", f"{kl[name]:.1f}", change])
-    head = ["policy", "length-controlled win rate", "win rate", "longer than SFT", "KL, in nats", "general ability"]
-    return table(head, rows)
+        shares = [f"{share:.0%}" for share in (duels[name]["longer"], compute_most_common_share(output, name))]
+        rows.append([title, *win_rates, *shares, f"{kl[name]:.1f}", change])
+    head = ["policy", "length-controlled win rate", "win rate", "longer than SFT", "most common answer"]
+    return table([*head, "KL, in nats", "general ability"], rows)
 
 
 def check_criteria(output: Path) -> list[bool]:
-    """Return whether each of the `CRITERIA` is met."""
+    """Return whether each of the `CRITERIA`, and then the `SECOND_ATTEMPT_CRITERION`, is met."""
     judge = read_metrics(output, "judge_accuracy")
-    win_rates = [get_interval(duel["equal_length"]) for duel in read_duels(output).values()]
+    win_rates = {name: get_interval(duel["equal_length"]) for name, duel in read_duels(output).items()}
+    winners = [name for name, (value, low, _) in win_rates.items() if value >= 0.6 and low > 0.5]
     return [
         judge["accuracy"]["low"] > 0.5 and judge["accuracy"]["value"] > judge["baseline_accuracy"]["value"],
-        any(value >= 0.6 and low > 0.5 for value, low, _ in win_rates),
+        bool(winners),
         all(compute_ability_change(output / name).value >= -0.03 for name in POLICIES),
+        any(compute_most_common_share(output, name) <= 0.25 for name in winners),
     ]
 
 
@@ -154,7 +167,7 @@ def write_page(output: Path) -> Path:
     """Fill the study's page, and write its chart."""
     with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": "hh", "font.size": 9}):
         PAGE.with_suffix(".svg").write_text(svg(draw_curves(output)))
-    outcomes = zip(CRITERIA, check_criteria(output), strict=True)
+    outcomes = zip([*CRITERIA, SECOND_ATTEMPT_CRITERION], check_criteria(output), strict=True)
     parts = [
         render_policies(output),
         "![Reward and judge's score against KL](hh-pipeline.svg)",
