@@ -86,7 +86,7 @@ SEARCHES = {
         only_pairs_that_fit=True,
     ),
 }
-# Added before its own run, because the first search preferred two epochs but used only 320 pairs. The same rule applies.
+# Added before its own run: the first search preferred two epochs, but used only 320 pairs. The same rule applies.
 SEARCHES["encoder-epochs"] = Search(
     "reward",
     SEARCHES["encoder"].settings,
