@@ -133,7 +133,8 @@ def main() -> None:
     if options.stage == "write":
         print(write_page(options.data, options.output))
         return
-    for seed in SEEDS[:1] if options.stage == "decoder" else SEEDS:
+    seeds = SEEDS[:1] if options.stage == "decoder" else SEEDS
+    for seed in seeds:
         for name in options.sources:
             source = SOURCES[name]
             train = read_pairs(options.data / source.train)

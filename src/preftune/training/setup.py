@@ -180,6 +180,23 @@ def select_usable_prompts(
     return prompts, held_out, [*notices, *refused, *unanswered]
 
 
+def drop_prompts_longer_than(
+    prompts: Sequence[Example], tokenizer: ChatTokenizer, longest: float, reason: str
+) -> tuple[list[Example], str | None]:
+    """Return the prompts of at most `longest` tokens, and a message about the others if there are any."""
+    kept = []
+    dropped = []
+    for example in prompts:
+        if len(tokenizer.encode_prompt(example.prompt, example.tools)) <= longest:
+            kept.append(example)
+        else:
+            dropped.append(example.where)
+    if not dropped:
+        return kept, None
+    places = abbreviate_list(dropped)
+    return kept, t("{n} of {all} prompts are left out: {why}: {places}", len(dropped), len(prompts), reason, places)
+
+
 def drop_prompts_without_answers(
     prompts: list[Example], config: SamplingRunConfig, on_error: OnError
 ) -> tuple[list[Example], list[str]]:

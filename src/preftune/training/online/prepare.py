@@ -49,7 +49,7 @@ from preftune.training.prepared import PreparedRun
 from preftune.training.reference import RunningAverage, make_reference
 from preftune.training.responses import ExampleResponseLogger
 from preftune.training.setup import (
-    abbreviate_list,
+    drop_prompts_longer_than,
     get_context_window,
     hash_reference_and_template,
     load_training_tokenizer,
@@ -271,16 +271,12 @@ def drop_overlong_prompts(
         longest = int(window) - 1
         why = t("they fill the {window} tokens that the model can read", window)
         fix = "Take shorter prompts."
-    short = [example for example in prompts if len(tokenizer.encode_prompt(example.prompt, example.tools)) <= longest]
-    if len(short) == len(prompts):
+    kept, message = drop_prompts_longer_than(prompts, tokenizer, longest, why)
+    if message is None:
         return prompts, []
-    kept = {id(example) for example in short}
-    where = [example.where for example in prompts if id(example) not in kept]
-    places = abbreviate_list(where)
-    what = t("{n} of {all} prompts are left out: {why}: {places}", len(where), len(prompts), why, places)
-    if not short:
-        raise UserError(what, where="max_length", fix=fix)
-    return short, [what + "."]
+    if not kept:
+        raise UserError(message, where="max_length", fix=fix)
+    return kept, [message + "."]
 
 
 def open_judges(

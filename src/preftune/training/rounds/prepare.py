@@ -29,7 +29,7 @@ from preftune.training.check import CheckResult, render_prompt
 from preftune.training.prepared import PreparedRun
 from preftune.training.rounds.rounds import RoundsLoop, make_round_config
 from preftune.training.setup import (
-    abbreviate_list,
+    drop_prompts_longer_than,
     get_context_window,
     hash_reference_and_template,
     locate_model_and_tokenizer,
@@ -121,26 +121,15 @@ def drop_prompts_without_room(
     prompts: list[Example], tokenizer: ChatTokenizer, max_length: int, window: float
 ) -> tuple[list[Example], list[str]]:
     """Return the prompts that leave room for a response, and a notice about the rest. Raises UserError if none does."""
-    limit = min(max_length, window)
-    kept = []
-    dropped = []
-    for example in prompts:
-        if len(tokenizer.encode_prompt(example.prompt, example.tools)) < limit:
-            kept.append(example)
-        else:
-            dropped.append(example.where)
-    if not dropped:
+    reason = t("the prompt alone fills max_length ({max_length})", max_length)
+    if window <= max_length:
+        reason = t("they fill the {window} tokens that the model can read", window)
+    kept, message = drop_prompts_longer_than(prompts, tokenizer, min(max_length, window) - 1, reason)
+    if message is None:
         return prompts, []
     if not kept:
         require_room_for_response(prompts, tokenizer, max_length, window)
-    if window <= max_length:
-        why = t("they fill the {window} tokens that the model can read", window)
-    else:
-        why = t("the prompt alone fills max_length ({max_length})", max_length)
-    places = abbreviate_list(dropped)
-    return kept, [
-        t("{n} of {all} prompts are left out: {why}: {places}", len(dropped), len(prompts), why, places) + "."
-    ]
+    return kept, [message + "."]
 
 
 def require_room_for_response(
