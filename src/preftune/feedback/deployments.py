@@ -24,6 +24,7 @@ from preftune.runs.directory import FINAL
 from preftune.runs.manifest import read_manifest
 
 ModelState = Literal["live", "candidate", "replaced", "rejected", "rolled_back"]
+COMPARISON_FOLDER = "comparison"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +48,33 @@ class DeployedModel:
     details: Mapping[str, Any]
     created: float
     promoted: float | None
+    system_prompt: str = ""
+    """If not empty, it replaces the system prompt of each request."""
+
+    @property
+    def is_endpoint(self) -> bool:
+        """Whether it is reached through an API, so that its weights are not available."""
+        return "://" in self.location
+
+    @property
+    def is_added(self) -> bool:
+        """Whether a person named it as a candidate. Other candidates were trained by a round."""
+        return bool(self.details.get("added"))
+
+    @property
+    def baseline(self) -> int | None:
+        """The id of the model that was live when this one became the candidate."""
+        baseline: int | None = self.details.get("baseline", self.parent)
+        return baseline
+
+    @property
+    def comparison_folder(self) -> Path | None:
+        """The folder for the prompts and answers of its comparison, or None if it has none."""
+        if "folder" in self.details:
+            return Path(self.details["folder"]) / COMPARISON_FOLDER
+        if self.is_added or self.baseline is None:
+            return None
+        return Path(self.location).parent / COMPARISON_FOLDER
 
     @property
     def exchanges(self) -> set[int]:

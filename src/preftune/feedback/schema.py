@@ -26,7 +26,7 @@ from sqlalchemy import (
     false,
 )
 
-SCHEMA_VERSION = "0008"
+SCHEMA_VERSION = "0009"
 """Revision id of the latest migration."""
 
 
@@ -267,13 +267,13 @@ exchanges = Table(
     Column("rating", Integer),  # 1 or -1
     Column("comment", Text),
     Column("correction", Text),  # written by the end user, and never trained on before a review
-    Column("review", String),  # corrected, sent or discarded
+    Column("review", String),  # corrected, sent, kept or discarded
     Column("reviewed_answer", Text),
     _foreign_key("items", nullable=True),  # its copy in an annotation task
     Column("updated", Float),  # when its feedback or review last changed; null if it has none
     Column("sampling", JSON(none_as_null=True)),  # the request's temperature and the like; null if unknown
     Column("fallback", Boolean, nullable=False, server_default=false()),  # a fixed reply, not the model's
-    Index(None, "end_user"),
+    Index(None, "end_user", "stored"),
     Index(None, "stored"),
     Index(None, "updated"),
     sqlite_autoincrement=True,  # models refer to these ids, so a deleted one must not be reused
@@ -295,6 +295,7 @@ deployments = Table(
     Column("details", JSON, nullable=False),
     Column("created", Float, nullable=False),
     Column("promoted", Float),
+    Column("system_prompt", Text, nullable=False, server_default=""),  # if not empty, it replaces the client's
 )
 """The models that have served a project's users, or were trained to."""
 IS_SERVING = deployments.c.state.in_(("live", "candidate"))

@@ -54,10 +54,15 @@ class LiveModels:
 
     def choose(self, end_user: str | None) -> tuple[str, ServedModel]:
         """Return the name and the model that answer this user."""
+        deployed, model = self.route(end_user)
+        return deployed.name, model
+
+    def route(self, end_user: str | None) -> tuple[DeployedModel, ServedModel]:
+        """Return the model that answers this user, and its entry in the record, which has its system prompt."""
         deployment, models = self._routing
         chosen = deployment.choose_model(end_user)
         assert chosen is not None, "`start` comes first"
-        return chosen.name, models[chosen.location]
+        return chosen, models[chosen.location]
 
     def start(self) -> None:
         """Load the live model, and follow the record from then on. Raises UserError if no model can be live."""
