@@ -152,4 +152,4 @@ def load_chat_model(
     tokenizer = load_tokenizer(source)
     tokenizer.join_system()
     tokenizer.use_template_kwargs(chat_template_kwargs)
-    return open_policy(source, compute=compute_dtype("auto", device), device=device), tokenizer
+    return open_policy(source, compute=compute_dtype("auto", device), device=device, frozen=True), tokenizer

@@ -77,7 +77,7 @@ class GenerationBackend:
         """The in-process model, loaded on first use."""
         gc.collect()  # patched layers refer to themselves, so only the collector frees an earlier model
         with self.console.status(t("loading {name}", self.source.name)):
-            policy = open_policy(self.source, compute=self.compute, device=self.device)
+            policy = open_policy(self.source, compute=self.compute, device=self.device, frozen=True)
         for notice in policy.backbone.notices:
             self._warn(notice)
         return policy
