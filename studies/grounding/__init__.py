@@ -24,3 +24,15 @@ TRAINING_CRITERIA = (
 )
 """Training uses `sample:coffee` only. Both concern unchecked greedy answers to `questions.jsonl`, graded against the
 documents and not by the judge. The first needs a paired 95% interval below zero; the second compares counts."""
+
+CUSTOMER_CRITERIA = (
+    "after the change, SmolLM2-1.7B answers at least 75% of the 40 answerable questions correctly",
+    "after the change, at most 5% of the 60 replies that it sends contain a false or unsupported statement",
+    "the user-turn layout holds if, with the same checks, it sends no fewer correct replies than the system-turn "
+    "layout and no more false ones, and is better in at least one of the two",
+    "the relevance check holds if, in the layout that is adopted, it stops at least as many false or unhelpful replies "
+    "as correct ones",
+)
+"""`customer_questions.jsonl` has slang and typos. A language model wrote it with the documents in view, before the
+relevance check was designed, and nothing is tuned on it. Before: the system-turn layout, the groundedness check and two
+resamples. After: the user-turn layout, both checks and no resample. First answers are greedy, with up to 40 tokens."""
