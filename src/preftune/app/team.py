@@ -37,6 +37,7 @@ from preftune.feedback.database import get_setting, set_setting
 from preftune.feedback.deployments import get_deployment, set_live_model
 from preftune.feedback.exchanges import MAX_FEEDBACK_LENGTH, UnknownExchangeError, get_exchange, record_feedback
 from preftune.feedback.retention import SECONDS_PER_DAY, delete_end_user, expire_exchanges, get_retention_days
+from preftune.feedback.system_prompts import apply_system_prompt
 from preftune.judges.completion import Reply
 from preftune.language import t, use_language
 from preftune.serving.backends import LocalModel, Waiting, get_backend
@@ -159,12 +160,12 @@ def _parse_team_conversation(
 TeamConversation = Annotated[Conversation, Depends(_parse_team_conversation)]
 
 
-def _choose_model(request: Request, page: TeamPage) -> tuple[str, str]:
-    """Return the name and location of the model that answers this visitor."""
+def _choose_model(request: Request, page: TeamPage) -> tuple[str, str, str]:
+    """Return the name, location and system prompt of the model that answers this visitor."""
     model = get_deployment(get_engine(request)).choose_model(_visitor_id(request))
     if model is None:
-        return page.run, model_choices.locate_chat_model(request.app.state.runs, page.run)
-    return model.name, model.location
+        return page.run, model_choices.locate_chat_model(request.app.state.runs, page.run), ""
+    return model.name, model.location, model.system_prompt
 
 
 def _prepare_question(
@@ -177,9 +178,9 @@ def _prepare_question(
 ) -> TeamQuestion:
     """Only a page with the recording notice sends `keep`, so one opened before recording began is not recorded."""
     engine = get_engine(request)
-    name, location = _choose_model(request, page)
+    name, location, system_prompt = _choose_model(request, page)
     return TeamQuestion(
-        talk.asked(),
+        apply_system_prompt(talk.asked(), system_prompt),
         _visitor_id(request),
         name,
         get_backend(location)[1],

@@ -45,6 +45,8 @@ class Call:
     resources: AsyncExitStack
     """What to release when the response has been sent. A stream takes them over."""
     on_answer: AnswerListener = _ignore_answer
+    system_prompt: str = ""
+    """The deployed model's system prompt. If not empty, it replaces that of a chat request."""
 
 
 @dataclass(frozen=True)

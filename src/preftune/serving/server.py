@@ -22,6 +22,7 @@ from starlette.middleware.trustedhost import TrustedHostMiddleware
 
 from preftune.data.retrieval import Retriever
 from preftune.errors import UserError
+from preftune.feedback.system_prompts import apply_system_prompt
 from preftune.judges.groundedness import RESAMPLE_TEMPERATURE
 from preftune.language import t
 from preftune.serving.backends import (
@@ -101,9 +102,10 @@ class _Service:
         self.require_model(asked.model)
         user = _identify_user(request, asked)
         if self.live is not None and asked.model in self.live_names:
-            name, model = self.live.choose(user)
+            deployed, model = self.live.route(user)
+            name, system_prompt = deployed.name, deployed.system_prompt
         else:
-            name, model = asked.model, self.models[asked.model]
+            name, model, system_prompt = asked.model, self.models[asked.model], ""
         head = {"id": f"preftune-{secrets.token_hex(12)}", "created": int(time.time()), "model": name}
         async with AsyncExitStack() as resources:
             # Requests without a user or a forwarded address come from the operator's programs, such as a training run.
@@ -111,10 +113,11 @@ class _Service:
             if is_visitor or self.rate_limit:
                 address = request.client.host if request.client else ""
                 resources.enter_context(self.limiter.admit(f"user {user}" if user else address))
-            yield model, Call(head, resources)
+            yield model, Call(head, resources, system_prompt=system_prompt)
 
     async def complete_chat(self, request: Request, asked: ChatCompletionRequest) -> Response:
         async with self.admit(request, asked) as (model, call):
+            asked.messages = apply_system_prompt(asked.messages, call.system_prompt)
             if isinstance(model, UpstreamModel):
                 response = await self._chat_upstream(request, asked, model, call)
             else:
@@ -137,7 +140,7 @@ class _Service:
     async def _chat_upstream(
         self, request: Request, asked: ChatCompletionRequest, model: UpstreamModel, call: Call
     ) -> Response:
-        body = await request.json()
+        body = {**await request.json(), "messages": asked.messages}
         if self.facts is None:
             self._record(request, asked, call, asked.messages)
             return await forward_request(model, CHAT_PATH, body, call)
