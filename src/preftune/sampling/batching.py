@@ -10,7 +10,7 @@ from __future__ import annotations
 import inspect
 import threading
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -336,12 +336,26 @@ class ContinuousBatcher:
                 for mask, request in zip(seen, members, strict=True):
                     mask[self._to_tensor([*request.prompt, *request.row.ids])] = True
             uniform = get_next_uniforms([request.row for request in members], self.device)
-            results = [tensor.cpu().split(1) for tensor in sample_tokens(group_logits, uniform, sampling, seen)]
+            sampled = sample_tokens(group_logits, uniform, sampling, seen, _bind_logits_processors(members))
+            results = [tensor.cpu().split(1) for tensor in sampled]
             for request, token, logp, sampling_logp in zip(members, *results, strict=True):
                 request.engine.append_tokens([request.row], token, logp, sampling_logp)
 
     def _to_tensor(self, values: Sequence[int]) -> Tensor:
         return torch.tensor(values, dtype=torch.long, device=self.device)
+
+
+def _bind_logits_processors(requests: Sequence[BatchedRequest]) -> Callable[[Tensor], Tensor] | None:
+    """Return a function that applies each request's own logits processor to its row, or None if none has one."""
+    processors = [request.engine.bind_logits_processor([request.row]) for request in requests]
+    if not any(processors):
+        return None
+
+    def process(logits: Tensor) -> Tensor:
+        rows = zip(processors, logits.split(1), strict=True)
+        return torch.cat([row if processor is None else processor(row) for processor, row in rows])
+
+    return process
 
 
 def _starts_with_images(request: BatchedRequest) -> bool:
