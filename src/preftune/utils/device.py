@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import random
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -23,6 +24,43 @@ DEVICE_VARIABLE = "PREFTUNE_DEVICE"
 PRECISION_VARIABLE = "PREFTUNE_PRECISION"
 """The environment variable that sets what `precision=auto` means, instead of the hardware."""
 DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16}
+
+
+@dataclass(frozen=True)
+class DeviceProfile:
+    """What decides the code path on a type of device. Other modules ask it, and do not test `device.type`.
+
+    The GPU rehearsal (`tests/rehearsal`) can then take every path of a GPU by replacing the CPU's profile.
+    """
+
+    is_gpu: bool
+    """Whether it wants large batches and few synchronizations. Otherwise the CPU kernels are used."""
+    has_own_memory: bool = False
+    """Whether its memory is separate from the CPU's, so that offloading frees some."""
+    compiles: bool = False
+    """Whether torch.compile generates its fused kernels and FlexAttention."""
+    colocates_vllm: bool = False
+    """Whether vLLM can share it with the trainer, with sleep mode and CUDA IPC."""
+
+
+DEVICE_PROFILES = {
+    "cpu": DeviceProfile(is_gpu=False),
+    "cuda": DeviceProfile(is_gpu=True, has_own_memory=True, compiles=True, colocates_vllm=True),
+    "xpu": DeviceProfile(is_gpu=True, has_own_memory=True, compiles=True),
+    "mps": DeviceProfile(is_gpu=True),
+}
+_OTHER_DEVICE_PROFILE = DeviceProfile(is_gpu=True, has_own_memory=True)
+
+
+def get_device_profile(device: torch.device | str) -> DeviceProfile:
+    """Return the profile of a device or a device type."""
+    kind = device if isinstance(device, str) else device.type
+    return DEVICE_PROFILES.get(kind, _OTHER_DEVICE_PROFILE)
+
+
+def is_gpu(device: torch.device | str) -> bool:
+    """Return whether a device or a device type takes the code paths of a GPU."""
+    return get_device_profile(device).is_gpu
 
 
 def find_device(wanted: str = "auto") -> torch.device:
@@ -157,6 +195,10 @@ def get_memory_info(device: torch.device) -> tuple[int, int]:
             return total - gpu.memory_allocated(device), total
         # Memory in PyTorch's caching allocator counts as free.
         return free + gpu.memory_reserved(device) - gpu.memory_allocated(device), total
+    return _get_host_memory_info()
+
+
+def _get_host_memory_info() -> tuple[int, int]:
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // int(os.environ.get("LOCAL_WORLD_SIZE", 1))
     return total, total
 
