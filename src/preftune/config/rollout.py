@@ -43,6 +43,7 @@ class EngineName(StrEnum):
 
     local = "local"
     vllm = "vllm"
+    auto = "auto"
 
 
 def check_vllm_temperature(temperature: float) -> str:
@@ -149,7 +150,11 @@ class RolloutConfig(Section):
     eval_n: Positive = Field(1, description="Responses per held-out prompt in evaluations.")
     eval_temperature: float = Field(0.0, ge=0, description="Sampling temperature in evaluations; 0 = greedy decoding.")
     engine: EngineName = Field(
-        EngineName.local, description="Inference engine for sampling: the built-in one (local) or a vLLM server."
+        EngineName.local,
+        description=(
+            "Inference engine for sampling: the built-in one (local) or a vLLM server; auto = vLLM where it is "
+            "installed and fits. A resumed run keeps the engine that `auto` chose."
+        ),
     )
     vllm: VllmConfig = Field(VllmConfig.model_validate({}), description="The vLLM servers, for `engine: vllm`.")
 
@@ -159,6 +164,11 @@ class RolloutConfig(Section):
             return self.temperature[number - 1]
         return self.temperature
 
+    def list_temperatures(self) -> list[tuple[str, float]]:
+        """Return every temperature that the run samples at, with the name of its setting."""
+        by_round = self.temperature if isinstance(self.temperature, tuple) else (self.temperature,)
+        return [*(("temperature", value) for value in by_round), ("eval_temperature", self.eval_temperature)]
+
     @model_validator(mode="after")
     def _check_engine(self) -> RolloutConfig:
         refuse(
@@ -167,10 +177,7 @@ class RolloutConfig(Section):
             "`vllm` has no effect with `engine: local`",
         )
         if self.engine is EngineName.vllm:
-            by_round = self.temperature if isinstance(self.temperature, tuple) else (self.temperature,)
-            temperatures = [("temperature", temperature) for temperature in by_round]
-            temperatures.append(("eval_temperature", self.eval_temperature))
-            for name, temperature in temperatures:
+            for name, temperature in self.list_temperatures():
                 why = check_vllm_temperature(temperature)
                 refuse(why, f"rollout.{name}", why)
         return self
