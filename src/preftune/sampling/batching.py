@@ -35,6 +35,7 @@ from preftune.sampling.engine import (
 from preftune.sampling.samples import RunningSequence, Sample
 from preftune.sampling.sampling import SamplingParams, make_seeded_uniforms, sample_tokens
 from preftune.sampling.sequence_cache import ConcatenatedPlan, SequenceCache
+from preftune.utils.device import is_gpu
 
 MAX_BATCH_SIZE = 32
 """Maximum number of requests in progress. Others wait in order of arrival."""
@@ -106,9 +107,7 @@ class ContinuousBatcher:
         self.model = model
         self.max_batch_size = max_batch_size
         self.device = model.backbone.device
-        self.prefill_tokens = prefill_tokens or (
-            CPU_PREFILL_TOKENS if self.device.type == "cpu" else GPU_PREFILL_TOKENS
-        )
+        self.prefill_tokens = prefill_tokens or (GPU_PREFILL_TOKENS if is_gpu(self.device) else CPU_PREFILL_TOKENS)
         self._cache_bytes = cache_bytes or choose_cache_bytes(DEFAULT_CACHE_BYTES / 1e9, self.device)
         self.waiting: deque[BatchedRequest] = deque()
         self.running: list[BatchedRequest] = []  # oldest first

@@ -35,7 +35,7 @@ from preftune.sampling.generate_cache import can_generate_with_cache
 from preftune.sampling.kv_cache import DecodePlan, KVCache, LayerKVStore, PrefillPlan
 from preftune.sampling.samples import PromptIds, ResponseRequest, RunningSequence, Sample, resolve_response_indices
 from preftune.sampling.sampling import SamplingParams, find_stop_string, make_seeded_uniforms, sample_tokens
-from preftune.utils.device import float64_device, get_memory_info
+from preftune.utils.device import float64_device, get_memory_info, is_gpu
 
 DEFAULT_CACHE_BYTES = 2 * 10**9
 """Default size of the KV cache."""
@@ -49,7 +49,7 @@ def choose_cache_bytes(gigabytes: float, device: torch.device) -> int:
     More responses then fit in a batch, and a GPU decodes a large batch almost as fast as a single response.
     """
     size = int(gigabytes * 1e9)
-    if size != DEFAULT_CACHE_BYTES or device.type == "cpu":
+    if size != DEFAULT_CACHE_BYTES or not is_gpu(device):
         return size
     return max(size, get_memory_info(device)[0] // 3)
 
@@ -431,7 +431,7 @@ def is_worth_packing(model: LanguageModel, responses: int, new_tokens: int) -> b
 
     It depends only on the request, not on free memory, so that a resumed run rounds the same way.
     """
-    if model.backbone.device.type != "cpu" or responses < 4 or new_tokens < 16:
+    if is_gpu(model.backbone.device) or responses < 4 or new_tokens < 16:
         return False
     return sum(parameter.nbytes for parameter in model.hf.parameters()) in PACKED_FP32_BYTES
 
@@ -447,7 +447,7 @@ def make_linear_fn(
     if bias is not None:
         bias = bias.detach().to(dtype)
     packs = dtype == torch.bfloat16 or (pack_fp32 and dtype == torch.float32)
-    if weight.device.type == "cpu" and packs and torch.backends.mkldnn.is_available():
+    if not is_gpu(weight.device) and packs and torch.backends.mkldnn.is_available():
         # Some builds of torch lack these operators; they fall back to F.linear.
         with contextlib.suppress(AttributeError, NotImplementedError, RuntimeError):
             packed = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), ONEDNN_BATCH_SIZE)
