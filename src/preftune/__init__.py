@@ -29,10 +29,12 @@ if TYPE_CHECKING:
     from preftune.api.head_to_head import compare
     from preftune.api.models import Policy, Reward, load_policy, load_reward
     from preftune.api.sampling import converse, sample
+    from preftune.api.scorecard import scorecard
     from preftune.api.scoring import score
     from preftune.api.sweep import Sweep, sweep
     from preftune.api.training import Run, train
     from preftune.errors import UserError
+    from preftune.evaluation.scorecard.result import Scorecard
     from preftune.exporting.command import export
     from preftune.exporting.forms import Exported
 
@@ -47,6 +49,7 @@ __all__ = [
     "Records",
     "Reward",
     "Run",
+    "Scorecard",
     "Sweep",
     "UserError",
     "compare",
@@ -60,6 +63,7 @@ __all__ = [
     "read",
     "sample",
     "score",
+    "scorecard",
     "sweep",
     "train",
     "write_questions",
@@ -77,6 +81,8 @@ _MODULES = {
     "preftune.api.evaluate": ("evaluate",),
     "preftune.api.sampling": ("converse", "sample"),
     "preftune.api.scoring": ("score",),
+    "preftune.api.scorecard": ("scorecard",),
+    "preftune.evaluation.scorecard.result": ("Scorecard",),
     "preftune.errors": ("UserError",),
     "preftune.exporting.command": ("export",),
     "preftune.exporting.forms": ("Exported",),

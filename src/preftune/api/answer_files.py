@@ -36,9 +36,18 @@ def read_answers(file: Path, n: int, on_error: formats.OnError = "auto") -> dict
 
 
 def sample_answers_to_file(
-    model: str, name: str, prompts: Sequence[Example], folder: Path, settings: dict[str, Any], precision: Precision
+    model: str,
+    name: str,
+    prompts: Sequence[Example],
+    folder: Path,
+    settings: dict[str, Any],
+    precision: Precision,
+    **resources: Any,
 ) -> Path:
-    """Sample the model's answers and return their file. Its name hashes all inputs, so an existing file is reused."""
+    """Sample the model's answers and return their file. Its name hashes all inputs, so an existing file is reused.
+
+    `resources` are further arguments of `sample` that do not change the answers, such as `cache_gb`.
+    """
     inputs = {
         "model": load.get_model_identity(model),
         "precision": precision,
@@ -52,5 +61,5 @@ def sample_answers_to_file(
     folder.mkdir(parents=True, exist_ok=True)
     # Retrieved passages are in the system turn, and models whose template has none must see them too.
     system: SystemTurns = "join" if any(prompt_has_retrieved_context(example.prompt) for example in prompts) else "keep"
-    sample(model, Records(tuple(prompts)), output=file, precision=precision, system=system, **settings)
+    sample(model, Records(tuple(prompts)), output=file, precision=precision, system=system, **settings, **resources)
     return file

@@ -45,6 +45,7 @@ _COMMAND_LOCATIONS = {
     "select": "preftune.cli.select:app",
     "evaluate": "preftune.cli.evaluate:evaluate_command",
     "compare": "preftune.cli.compare:compare_command",
+    "scorecard": "preftune.cli.scorecard:scorecard_command",
     "overoptimisation": "preftune.experiments.overoptimisation.command:overoptimisation",
     "report": "preftune.cli.report:report",
     "serve": "preftune.serving.command:serve",

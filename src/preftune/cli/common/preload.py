@@ -15,7 +15,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 ALLOCATOR_VARIABLE = "PREFTUNE_ALLOCATOR"
-HEAVY_COMMANDS = frozenset({"train", "quickstart", "check", "plan", "chat", "evaluate", "sample", "score", "debias"})
+HEAVY_COMMANDS = frozenset(
+    {"train", "quickstart", "check", "plan", "chat", "evaluate", "sample", "score", "scorecard", "debias"}
+)
 """Commands that get the allocator. `plan` is light, but it predicts the memory of `train`, which depends on it."""
 
 

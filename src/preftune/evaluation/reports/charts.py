@@ -222,6 +222,34 @@ def render_interval_chart(rows: Sequence[IntervalRow], *, title: str, chance: fl
     return _render_svg(draw, title, " ".join(description), width=360, height=34 + 48 * len(rows))
 
 
+def render_paired_chart(groups: Sequence[tuple[str, Sequence[IntervalRow]]], *, title: str) -> str:
+    """Render proportions of one or two models as bars with whiskers. Each group is a model's name and its rows."""
+    labels = [row.label for row in groups[0][1]]
+    bar_height = 0.72 / len(groups)
+
+    def draw(axes: Axes) -> None:
+        for index, (color, (name, rows)) in enumerate(zip((SERIES_COLORS[0], MUTED), groups, strict=False)):
+            y = np.arange(len(rows)) + (index - (len(groups) - 1) / 2) * bar_height
+            values = [row.value for row in rows]
+            lows, highs = zip(*map(_whiskers, rows), strict=True)
+            axes.barh(y, values, 0.88 * bar_height, color=color, alpha=0.75, label=_sanitize_label(name))
+            axes.hlines(y, lows, highs, color=INK, linewidth=1)
+            for place, value, high in zip(y, values, highs, strict=True):
+                axes.text(high + 0.012, place, f"{value:.0%}", color=color, size=8.5, va="center")
+        axes.set_xlim(0, 1.1)
+        axes.set_ylim(len(labels) - 0.5, -0.5)
+        axes.set_yticks(range(len(labels)), [_sanitize_label(label) for label in labels], color=INK)
+        axes.set_xticks([0, 0.25, 0.5, 0.75, 1], ["0%", "25%", "50%", "75%", "100%"])
+        axes.grid(axis="x")
+        _add_legend(axes, 1)
+
+    description = [t("Estimates with intervals.")]
+    for name, rows in groups:
+        description.append(f"{name}: " + ", ".join(f"{row.label} {row.value:.1%}" for row in rows) + ".")
+    height = 30 + 15 * len(groups) + (8 + 11 * len(groups)) * len(labels)
+    return _render_svg(draw, title, " ".join(description), width=480, height=height)
+
+
 class _DistinctTickFormatter(Formatter):
     """Formats ticks with at least four significant digits, and as many as it takes to tell them apart."""
 

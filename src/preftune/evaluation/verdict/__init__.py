@@ -4,6 +4,7 @@
 - `power`: what that test can detect, and how many prompts it needs.
 - `length_control`: length-controlled win rates.
 - `two_models` and `several_models`: verdicts and leaderboards from votes.
+- `paired_rates`: two models on the items of a benchmark.
 - `two_arms`: A/B tests of users' ratings.
 - `run_ranking`: runs and settings by their held-out results.
 """

@@ -1,0 +1,1 @@
+"""Verifiable instruction following: IFEval's checkers, a reward built on them, and a generator of training prompts."""
