@@ -54,6 +54,7 @@ nav:
       - reference/retrieval.md
       - reference/groundedness.md
       - reference/figures.md
+      - reference/scorecard.md
       - reference/feedback.md
       - reference/team-chat.md
       - reference/serving.md
