@@ -47,8 +47,8 @@ def test_the_button_starts_the_command_and_the_page_says_why_nothing_was_promote
     admin.post("/live/round")
     (command,) = background.load_job(runs / "next-round").commands
     assert command == ("feedback", "next-round", "--project", get_project_address(engine), "--runs", str(runs))
-    set_round_status(engine, RoundStatus("no_feedback", ["Twelve more ratings are needed."]))
-    assert "Twelve more ratings are needed." in admin.get("/live").text
+    set_round_status(engine, RoundStatus("rejected", ["It was not promoted.", "It forgot its sums."], "round-1"))
+    assert "It forgot its sums." in admin.get("/live").text
     limited = TestClient(create_app(engine, runs=runs, may_train=False), headers=admin.headers, cookies=admin.cookies)
     assert limited.post("/live/round").status_code == 403 and "Start the next round" not in limited.get("/live").text
 
@@ -75,7 +75,7 @@ def test_a_candidate_gets_a_share_goes_live_and_is_rolled_back_once(
         record(engine, f"Question {number}", rating=rating)
     candidate = add_candidate(engine, str(runs / "round-1" / "final"), "round-1", parent=1, exchange_ids={1, 2, 3})
     page = admin.post("/live/share", data={"percent": "25"}).text
-    assert "<dd>75%</dd>" in page and "<dd>25%</dd>" in page and "3 conversations" in page
+    assert "<td>75%</td><td>25%</td>" in page and "3 conversations" in page
     assert admin.post("/live/candidate", data={"model": 99, "decision": "promote"}).status_code == 400
     page = admin.post("/live/candidate", data={"model": candidate.id, "decision": "promote"}).text
     assert live_name(engine) == "round-1" and "Roll back to mine" in page

@@ -161,7 +161,7 @@ def advise_ab_test(engine: Engine, candidate: DeployedModel, test: ABTest, end: 
     sentences = [ending, t(text, points, users)]
     per_day = _estimate_users_per_day(engine, candidate, test, now)
     if per_day is None:
-        return Advice([*sentences, t("After a day of traffic, `next-round` says how long that takes.")])
+        return Advice([*sentences, t("How long that takes will be known after a day of traffic.")])
     if not per_day:
         return Advice([*sentences, t("No new user has rated lately, so waiting will not decide it.")])
     days = math.ceil(users / per_day)

@@ -18,13 +18,25 @@ from sqlalchemy import Connection, Engine, Row, func, insert, select, update
 from preftune.data.lineage import EXCHANGES_SUFFIX, format_id_ranges, parse_id_ranges
 from preftune.errors import UserError
 from preftune.feedback.database import locked_transaction, log_event
-from preftune.feedback.schema import IS_SERVING, deployments, exchanges, settings
+from preftune.feedback.endpoints import require_no_secret
+from preftune.feedback.exchanges import clean_text
+from preftune.feedback.schema import IS_SERVING, deployments, events, exchanges, settings
 from preftune.language import t
 from preftune.runs.directory import FINAL
 from preftune.runs.manifest import read_manifest
 
 ModelState = Literal["live", "candidate", "replaced", "rejected", "rolled_back"]
 COMPARISON_FOLDER = "comparison"
+MAX_NAME_LENGTH = 80
+MAX_SYSTEM_PROMPT_LENGTH = 50_000
+CHANGE_EVENTS = (
+    "made a model live",
+    "rolled back a model",
+    "added a candidate",
+    "rejected a model",
+    "changed the A/B test",
+)
+"""The audit log's events that change who gets which model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +54,7 @@ class DeployedModel:
     previous: int | None
     """The id of the model that a rollback returns to."""
     parent: int | None
-    """The id of the model that it was trained from."""
+    """The id of the model that it was trained from, if that one is in the record."""
     exchange_ranges: str
     judgement_ranges: str
     details: Mapping[str, Any]
@@ -123,6 +135,13 @@ def list_models(engine: Engine) -> list[DeployedModel]:
         return [_row_to_model(row) for row in connection.execute(select(deployments).order_by(deployments.c.id.desc()))]
 
 
+def find_last_change(engine: Engine) -> Row[Any] | None:
+    """Return the newest of `CHANGE_EVENTS`, with its `what`, `details` and `created`."""
+    newest = select(events).where(events.c.what.in_(CHANGE_EVENTS)).order_by(events.c.id.desc())
+    with engine.connect() as connection:
+        return connection.execute(newest.limit(1)).first()
+
+
 def count_thumbs_by_model(engine: Engine) -> dict[str, tuple[int, int, int]]:
     """Return each model's numbers of answers, thumbs up and thumbs down, by name."""
     up, down = (func.count().filter(exchanges.c.rating == rating) for rating in (1, -1))
@@ -140,12 +159,18 @@ def ensure_live_model(engine: Engine, location: str, name: str) -> DeployedModel
         return _make_live(connection, _insert_model(connection, location, name, "replaced"), None)
 
 
-def set_live_model(engine: Engine, location: str, name: str, by: int | None = None) -> DeployedModel:
+def set_live_model(
+    engine: Engine, location: str, name: str, by: int | None = None, *, system_prompt: str = ""
+) -> DeployedModel:
     """Make a model live without a comparison. A candidate is rejected, because it was compared with another model."""
+    system_prompt = _clean_system_prompt(system_prompt)
     with locked_transaction(engine) as connection:
-        known = select(deployments).where(deployments.c.location == location).order_by(deployments.c.id.desc())
-        row = connection.execute(known).first()
-        model = _row_to_model(row) if row else _insert_model(connection, location, name, "replaced")
+        known = [model for model in _find_same_weights(connection, location) if model.system_prompt == system_prompt]
+        known.sort(key=lambda model: (model.name != name, model.state != "live"))
+        if known:
+            model = known[0]
+        else:
+            model = _insert_model(connection, location, name, "replaced", system_prompt=system_prompt)
         if model.state == "live":
             return model
         return _make_live(connection, model, by)
@@ -160,8 +185,11 @@ def add_candidate(
     exchange_ids: Set[int] = frozenset(),
     judgement_ids: Set[int] = frozenset(),
     details: Mapping[str, Any] | None = None,
+    base: str = "",
 ) -> DeployedModel:
-    """Record a model that was trained from the live model `parent`. It replaces any candidate, and gets no traffic.
+    """Record a model that was trained from the live model `parent`, or from the location `base` to replace it.
+
+    It keeps the live model's system prompt, replaces any candidate, and gets no traffic.
 
     Raises UserError if `parent` is no longer live.
     """
@@ -170,10 +198,63 @@ def add_candidate(
         if live is None or live.id != parent:
             raise UserError("the live model changed during training", where=name, fix="Start the next round again.")
         _change_state(connection, "candidate", "rejected")
-        lineage = {"exchanges": format_id_ranges(exchange_ids), "judgements": format_id_ranges(judgement_ids)}
+        origin = next(iter(_find_same_weights(connection, base)), None) if base else live
         return _insert_model(
-            connection, location, name, "candidate", parent=parent, details=dict(details or {}), **lineage
+            connection,
+            location,
+            name,
+            "candidate",
+            parent=origin.id if origin else None,
+            details={**(details or {}), "baseline": live.id},
+            exchanges=format_id_ranges(exchange_ids),
+            judgements=format_id_ranges(judgement_ids),
+            system_prompt=live.system_prompt,
         )
+
+
+def add_model_as_candidate(
+    engine: Engine,
+    location: str | None = None,
+    name: str = "",
+    *,
+    system_prompt: str | None = None,
+    by: int | None = None,
+) -> DeployedModel:
+    """Make any model the candidate, without traffic. None stands for the live model's location or system prompt.
+
+    Raises UserError if no model is live, a candidate is waiting, or it would be the same as the live model.
+    """
+    with locked_transaction(engine) as connection:
+        deployment = _load_deployment(connection)
+        live = deployment.live
+        if live is None:
+            raise UserError("the project has no live model", fix="Name one: preftune feedback deploy MODEL")
+        if deployment.candidate is not None:
+            what = t("{name} is already the candidate", deployment.candidate.name)
+            raise UserError(what, fix="Promote or reject it first.")
+        location = location or live.location
+        system_prompt = live.system_prompt if system_prompt is None else _clean_system_prompt(system_prompt)
+        if (location, system_prompt) == (live.location, live.system_prompt):
+            raise UserError("this is the same as the live model", fix="Choose another model or system prompt.")
+        details = {"added": True, "baseline": live.id}
+        model = _insert_model(connection, location, name, "candidate", system_prompt=system_prompt, details=details)
+        log_event(connection, by, "added a candidate", {"model": model.name})
+        return model
+
+
+def require_model_files(location: str) -> None:
+    """Raise UserError if the location is a folder or file that no longer exists."""
+    if Path(location).is_absolute() and not Path(location).exists():
+        fix = "Restore them, or choose another model: preftune feedback deploy MODEL"
+        raise UserError("the model's files are gone", where=location, fix=fix)
+
+
+def validate_name(name: str) -> str:
+    """Return a name that a person chose, stripped. Raises UserError if it cannot name a file or be shown on a line."""
+    name = name.strip()
+    if len(name) > MAX_NAME_LENGTH or not name.isprintable():
+        raise UserError(t("a model's name is one line of at most {n} characters", MAX_NAME_LENGTH), where="name")
+    return name
 
 
 def set_candidate_share(engine: Engine, share: float, by: int | None = None) -> DeployedModel:
@@ -211,10 +292,10 @@ def reject_candidate(engine: Engine, expected: int | None = None, by: int | None
 
 
 def reopen_candidate(engine: Engine, model: DeployedModel) -> DeployedModel:
-    """Make a rejected model the candidate again, without traffic. Raises UserError unless its parent is still live."""
+    """Make a rejected model the candidate again, without traffic. Raises UserError unless its baseline is live."""
     with locked_transaction(engine) as connection:
         deployment = _load_deployment(connection)
-        if deployment.candidate is not None or deployment.live is None or deployment.live.id != model.parent:
+        if deployment.candidate is not None or deployment.live is None or deployment.live.id != model.baseline:
             raise UserError("the live model has changed", where=model.name, fix="Start the next round again.")
         history = [*model.share_history, (time.time(), 0.0)]
         return _update_model(connection, model.id, state="candidate", details={**model.details, "shares": history})
@@ -274,7 +355,25 @@ def _update_model(connection: Connection, model: int, **values: Any) -> Deployed
     return _row_to_model(connection.execute(statement).one())
 
 
+def _clean_system_prompt(text: str) -> str:
+    """Return the text as it is stored. Browsers send line breaks as CR LF, and a database cannot store U+0000."""
+    if len(text) > MAX_SYSTEM_PROMPT_LENGTH:
+        raise UserError(t("the text is longer than {n} characters", MAX_SYSTEM_PROMPT_LENGTH), where="system prompt")
+    return clean_text(text).replace("\r\n", "\n").strip()
+
+
+def _find_same_weights(connection: Connection, location: str) -> list[DeployedModel]:
+    """Return the recorded models at this location, newest first."""
+    known = select(deployments).where(deployments.c.location == location).order_by(deployments.c.id.desc())
+    return [_row_to_model(row) for row in connection.execute(known)]
+
+
 def _insert_model(connection: Connection, location: str, name: str, state: ModelState, **values: Any) -> DeployedModel:
+    same_weights = _find_same_weights(connection, location)
+    if not same_weights:
+        require_no_secret(location)
+    elif not name:
+        name = f"{same_weights[-1].name}-prompt"
     taken = set(connection.scalars(select(deployments.c.name)))
     unique_name = name
     number = 1
@@ -282,11 +381,24 @@ def _insert_model(connection: Connection, location: str, name: str, state: Model
         number += 1
         unique_name = f"{name}-{number}"
     row = {"name": unique_name, "location": location, "state": state, "share": 0.0, "created": time.time()}
-    row |= {**_read_lineage(connection, location), "details": {}, **values}
+    lineage = _copy_lineage(same_weights[0]) if same_weights else _read_lineage(connection, location)
+    details = {**lineage.get("details", {}), **values.get("details", {})}
+    row |= {**lineage, **values, "details": details}
     return _row_to_model(connection.execute(insert(deployments).values(row).returning(deployments)).one())
 
 
-def _read_lineage(connection: Connection, location: str) -> dict[str, str]:
+def _copy_lineage(model: DeployedModel) -> dict[str, Any]:
+    """Return what a model's weights have learned from, which holds under every system prompt."""
+    details = {name: model.details[name] for name in ("feedback_until", "last_judgement") if name in model.details}
+    return {
+        "parent": model.parent,
+        "exchanges": model.exchange_ranges,
+        "judgements": model.judgement_ranges,
+        "details": {**details, "baseline": None},
+    }
+
+
+def _read_lineage(connection: Connection, location: str) -> dict[str, Any]:
     """Return the feedback of this project that a run's model was trained on, as its `run.json` records it."""
     manifest = read_manifest(Path(location).parent) if Path(location).name == FINAL else None
     recorded = manifest.judgements if manifest else {}

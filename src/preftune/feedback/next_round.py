@@ -1,4 +1,4 @@
-"""One round of learning in production: train a candidate from the live model on the new feedback, then judge it.
+"""One round of learning in production: train a candidate on the new feedback unless there is one, then judge it.
 
 Every step can be repeated. A killed round resumes its training, answers and verdicts, and the live model changes only
 in the last transaction.
@@ -22,14 +22,15 @@ from preftune.config.file import load_config
 from preftune.config.run import RunConfig
 from preftune.data import formats
 from preftune.data.formats.identity import prompt_has_retrieved_context
-from preftune.data.records import Example
+from preftune.data.formats.order import strict_pairs
+from preftune.data.records import Example, Response
 from preftune.errors import UserError
 from preftune.feedback import deployments, images
 from preftune.feedback.ab_test import describe_anonymous_ratings
 from preftune.feedback.annotation_rows import load_valid_annotations
 from preftune.feedback.database import get_project_id, snapshot_database
 from preftune.feedback.deployments import DeployedModel
-from preftune.feedback.exchange_records import CAPPED_REASON, build_exchange_records
+from preftune.feedback.exchange_records import CAPPED_REASON, MIN_USER_CAP, build_exchange_records
 from preftune.feedback.export import aggregate_annotations
 from preftune.feedback.methods import (
     MethodSuggestion,
@@ -72,6 +73,8 @@ class RoundPlan:
     feedback_until: float
     last_judgement: int
     notes: dict[str, int]
+    base: str = ""
+    """The model that is trained, if it is not the live one."""
 
 
 @dataclass(frozen=True)
@@ -83,30 +86,47 @@ class NewFeedback:
     last_judgement: int
 
 
+@dataclass(frozen=True)
+class RoundProgress:
+    """What a round would train on now, and whether that is enough."""
+
+    feedback: NewFeedback
+    suggestion: MethodSuggestion | None
+    questions: int
+    """The number of questions with usable feedback that no round with the same settings has tried."""
+    wanted: int
+    shortage: str
+    """What is missing, or an empty string."""
+
+
 def run_next_round(
     engine: Engine,
     runs: Path,
     comparison: ComparisonOptions,
     overrides: Sequence[str] = (),
     min_feedback: int = DEFAULT_MIN_FEEDBACK,
+    base: str = "",
 ) -> RoundStatus:
     """Decide on the waiting candidate, or train a new one and decide on that. Store and return the outcome.
 
-    `overrides` are training settings as `key=value`.
+    `overrides` are training settings as `key=value`. `base` is the location of a model to train in place of the live
+    one, on all liked answers.
 
-    Raises UserError if the project has no live model that can be trained, and RoundRunningError if a round is running.
+    Raises UserError if there is neither a candidate nor a model to train, and RoundRunningError if a round is running.
     """
     _check_overrides(overrides)
     with _lock_rounds(engine, runs):
         expire_exchanges(engine)
         deployment = deployments.get_deployment(engine)
-        live = _require_trainable(deployment.live)
+        live = deployment.live
+        if live is None:
+            raise UserError("the project has no live model", fix="Name one: preftune feedback deploy MODEL")
         known = deployment.candidate or reopen_undecided_candidate(engine, live, comparison)
-        candidate = known or _train_candidate(engine, runs.resolve(), live, overrides, min_feedback)
+        candidate = known or _train_candidate(engine, runs.resolve(), live, overrides, min_feedback, base)
         if isinstance(candidate, RoundStatus):
             status = candidate
         else:
-            status = judge_candidate(engine, live, candidate, comparison)
+            status = judge_candidate(engine, live, _assign_folder(engine, runs, candidate), comparison)
         if warning := describe_anonymous_ratings(engine, since=live.details.get("feedback_until", 0.0)):
             status = replace(status, sentences=[*status.sentences, warning])
         set_round_status(engine, status)
@@ -125,6 +145,66 @@ def load_new_feedback(engine: Engine, model: DeployedModel | None) -> NewFeedbac
     return NewFeedback([*annotated, *records], unused[CAPPED_REASON], max((vote.id for vote in valid), default=0))
 
 
+def measure_round_progress(
+    engine: Engine,
+    live: DeployedModel,
+    base: str = "",
+    overrides: Sequence[str] = (),
+    min_feedback: int = DEFAULT_MIN_FEEDBACK,
+) -> RoundProgress:
+    """Return the feedback for a round from the live model or from `base`, and how much of it is new."""
+    suggest = _suggest_imitation if base else choose_round_method
+    feedback = load_new_feedback(engine, None if base else live)
+    suggestion = suggest(feedback.records)
+    # Without this, cron would retrain on a rejected round's data until chance favours a candidate.
+    last_tried = next((one for one in deployments.list_models(engine) if _is_attempt(one, live, base, overrides)), None)
+    untried = suggest(load_new_feedback(engine, last_tried).records) if last_tried else suggestion
+    questions = len(untried.records) if untried else 0
+    shortage = _describe_shortage(suggestion, questions, min_feedback)
+    return RoundProgress(feedback, suggestion, questions, min_feedback, shortage)
+
+
+def _is_attempt(model: DeployedModel, live: DeployedModel, base: str, overrides: Sequence[str]) -> bool:
+    """Return whether a round trained this model from the same start and with the same settings."""
+    details = model.details
+    if "method" not in details or details.get("base", "") != base:
+        return False
+    # Earlier releases did not record the settings.
+    has_same_settings = details.get("overrides", list(overrides)) == list(overrides)
+    return has_same_settings and (bool(base) or model.baseline == live.id)
+
+
+def _suggest_imitation(records: Sequence[Example]) -> MethodSuggestion | None:
+    """Suggest SFT on the liked answers: a model that did not write them has to learn the task before preferences."""
+    demonstrations = []
+    for record in records:
+        if liked := _list_liked_responses(record):
+            best = replace(liked[-1], label=None, rank=None, score=None)  # a reviewer's correction comes last
+            demonstrations.append(replace(record, responses=(best,), comparisons=()))
+    if not demonstrations:
+        return None
+    return MethodSuggestion("sft", "written answers", "SFT learns to answer as people wrote.", demonstrations)
+
+
+def _list_liked_responses(record: Example) -> list[Response]:
+    pairs = strict_pairs(record)
+    unbeaten = {winner for winner, _ in pairs} - {loser for _, loser in pairs}
+    liked = []
+    for number, response in enumerate(record.responses):
+        is_endorsed = response.label or number in unbeaten or "annotator" in response.meta
+        if is_endorsed and response.label is not False and response.finished:
+            liked.append(response)
+    return liked
+
+
+def _assign_folder(engine: Engine, runs: Path, candidate: DeployedModel) -> DeployedModel:
+    """Give a candidate that no round trained a folder for its comparison."""
+    if candidate.comparison_folder is not None:
+        return candidate
+    folder = runs.resolve() / f"candidate-{get_project_id(engine)[:8]}-{candidate.id}"
+    return deployments.update_details(engine, candidate.id, folder=str(folder))
+
+
 def _check_overrides(overrides: Sequence[str]) -> None:
     for word in overrides:
         key, separator, _ = word.partition("=")
@@ -134,13 +214,15 @@ def _check_overrides(overrides: Sequence[str]) -> None:
             raise UserError(t("`{key}` is set by the round", key), where="--set", fix="Remove it.")
 
 
-def _require_trainable(live: DeployedModel | None) -> DeployedModel:
-    if live is None:
-        raise UserError("the project has no live model", fix="Name one: preftune feedback deploy MODEL")
-    if "://" in live.location:
-        fix = "Deploy its weights, as a folder or a Hub id: preftune feedback deploy MODEL"
+def _require_trainable(live: DeployedModel, base: str) -> None:
+    if "://" in base:
+        raise UserError("an endpoint cannot be trained", where="--base", fix="Give a run, a folder or a Hub id.")
+    if live.is_endpoint and not base:
+        fix = (
+            "Train a model of your own on its feedback with `--base smollm2`, "
+            "or compare another model or system prompt: preftune feedback candidate"
+        )
         raise UserError("the live model is an endpoint, which cannot be trained", where=live.name, fix=fix)
-    return live
 
 
 @contextmanager
@@ -156,19 +238,20 @@ def _lock_rounds(engine: Engine, runs: Path) -> Iterator[None]:
 
 
 def _train_candidate(
-    engine: Engine, runs: Path, live: DeployedModel, overrides: Sequence[str], min_feedback: int
+    engine: Engine, runs: Path, live: DeployedModel, overrides: Sequence[str], min_feedback: int, base: str
 ) -> DeployedModel | RoundStatus:
     """Train and record a candidate, or return why there is not enough to train on."""
+    _require_trainable(live, base)
     folder, plan = _find_round_folder(engine, runs)
-    if plan is None or not _can_resume(engine, plan, live, overrides):
-        planned = _plan_round(engine, folder, live, overrides, min_feedback)
+    if plan is None or plan.base != base or not _can_resume(engine, plan, live, overrides):
+        planned = _plan_round(engine, folder, live, overrides, min_feedback, base)
         if isinstance(planned, RoundStatus):
             return planned
         plan = planned
     from preftune.cli.train import train  # imports torch
 
     train([plan.method, *plan.settings])
-    details = {name: getattr(plan, name) for name in ("method", "feedback_until", "last_judgement", "notes")}
+    kept = ("method", "feedback_until", "last_judgement", "notes", "overrides", "base")
     return deployments.add_candidate(
         engine,
         str(folder / FINAL),
@@ -176,7 +259,8 @@ def _train_candidate(
         parent=live.id,
         exchange_ids=set(plan.exchanges),
         judgement_ids=set(plan.judgements),
-        details=details,
+        details={name: getattr(plan, name) for name in kept},
+        base=base,
     )
 
 
@@ -207,21 +291,19 @@ def _can_resume(engine: Engine, plan: RoundPlan, live: DeployedModel, overrides:
 
 
 def _plan_round(
-    engine: Engine, folder: Path, live: DeployedModel, overrides: Sequence[str], min_feedback: int
+    engine: Engine, folder: Path, live: DeployedModel, overrides: Sequence[str], min_feedback: int, base: str
 ) -> RoundPlan | RoundStatus:
     """Write a round's data and plan to its folder, or return why there is not enough to train on."""
     started = time.time()  # before the snapshot, so that feedback that arrives meanwhile is new in the next round
-    snapshot = snapshot_database(engine)
-    feedback = load_new_feedback(snapshot, live)
-    # Without this, cron would retrain on a rejected round's data until chance favours a candidate.
-    last_tried = next((model for model in deployments.list_models(engine) if model.parent is not None), live)
-    untried = feedback if last_tried.id == live.id else load_new_feedback(snapshot, last_tried)
-    suggestion = choose_round_method(feedback.records)
-    shortage = _describe_shortage(suggestion, choose_round_method(untried.records), min_feedback)
-    if shortage or suggestion is None:
-        return RoundStatus("no_feedback", [shortage])
+    progress = measure_round_progress(snapshot_database(engine), live, base, overrides, min_feedback)
+    feedback, suggestion = progress.feedback, progress.suggestion
+    if progress.shortage or suggestion is None:
+        sentences = [progress.shortage, describe_cap(feedback.capped)]
+        if base:
+            sentences.append(t("Only answers that people liked or corrected count."))
+        return RoundStatus("no_feedback", [*filter(None, sentences)])
     training, held_out = split_held_out(suggestion.records, project_split_rule(engine))
-    paths = {"model": live.location, "data": folder / TRAINING_FILE, "eval_data": folder / HELD_OUT_FILE}
+    paths = {"model": base or live.location, "data": folder / TRAINING_FILE, "eval_data": folder / HELD_OUT_FILE}
     settings = {name: json.dumps(str(path)) for name, path in (paths | {"output": folder}).items()}
     settings |= suggestion.settings | {"ability_test": "false"}  # the forgetting check runs when it is needed
     if any(prompt_has_retrieved_context(record.prompt) for record in suggestion.records):
@@ -238,15 +320,27 @@ def _plan_round(
         feedback_until=started,
         last_judgement=feedback.last_judgement,
         notes={"records": len(training), "capped": feedback.capped},
+        base=base,
     )
     _load_plan_config(plan)  # a wrong setting is reported before anything is written
     _write_round(engine, folder, plan, training, held_out)
     return plan
 
 
-def _describe_shortage(suggestion: MethodSuggestion | None, untried: MethodSuggestion | None, wanted: int) -> str:
+def describe_cap(capped: int) -> str:
+    """Say how much feedback the cap per user removes, or return an empty string."""
+    if not capped:
+        return ""
+    return plural(
+        "{n} more rating does not count: one user counts at most twice as much as the median user, or {least} times.",
+        "{n} more ratings do not count: one user counts at most twice as much as the median user, or {least} times.",
+        capped,
+        MIN_USER_CAP,
+    )
+
+
+def _describe_shortage(suggestion: MethodSuggestion | None, new: int, wanted: int) -> str:
     """Say what feedback is missing for a round, or return an empty string."""
-    new = len(untried.records) if untried else 0
     if new < wanted or suggestion is None:
         return t(
             "Nothing was trained: there is new feedback on {n} questions, and a round needs {wanted}.", new, wanted

@@ -16,11 +16,13 @@ from sqlalchemy import Engine, select
 from preftune.data import formats
 from preftune.data.formats.identity import hash_json
 from preftune.data.formats.native import to_native_row
-from preftune.data.held_out import TrainingPrompts, read_trained_on
+from preftune.data.held_out import read_trained_on
 from preftune.data.records import Example
 from preftune.evaluation.verdict import CONFIDENCE_LEVEL, Verdict, decide_verdict
 from preftune.feedback import deployments
 from preftune.feedback.annotation_rows import load_valid_annotations
+from preftune.feedback.deployed_answers import sample_deployed_answers
+from preftune.feedback.deployments import COMPARISON_FOLDER as COMPARISON_FOLDER
 from preftune.feedback.deployments import DeployedModel
 from preftune.feedback.exchange_records import cap_per_user, has_text_prompt
 from preftune.feedback.exchanges import row_to_exchange
@@ -31,6 +33,7 @@ from preftune.feedback.progress import TaskProgress, get_task_progress
 from preftune.feedback.retention import EXCHANGE_KEY
 from preftune.feedback.round_status import Advice
 from preftune.feedback.schema import exchanges, items
+from preftune.feedback.system_prompts import get_system_prompt, replace_system_prompt
 from preftune.feedback.tasks import extend_task
 from preftune.language import t
 from preftune.utils.durable import write_atomically
@@ -38,7 +41,6 @@ from preftune.utils.durable import write_atomically
 if TYPE_CHECKING:
     from preftune.api.compare import ModelAnswers
 
-COMPARISON_FOLDER = "comparison"
 PROMPTS_FILE = "prompts.jsonl"
 MAX_RECENT_EXCHANGES = 20_000
 """Held-out prompts and sampling settings are taken from this many of the newest exchanges."""
@@ -93,7 +95,7 @@ def _find_common_sampling(engine: Engine) -> dict[str, Any]:
 def select_held_out_prompts(
     engine: Engine, candidate: DeployedModel, options: ComparisonOptions, taken: Set[str] = frozenset()
 ) -> list[Example]:
-    """Return distinct prompts that neither the candidate nor the models before it were trained on, newest first.
+    """Return distinct prompts that neither the candidate nor the live model was trained on, newest first.
 
     `taken` has the keys of prompts that are already in the comparison. They count towards the limit.
     """
@@ -101,19 +103,24 @@ def select_held_out_prompts(
         pool = list(formats.read_prompts(list(options.prompts)).examples)
     else:
         pool = _load_project_prompts(engine)
-    trained = read_trained_on(Path(candidate.location)) or TrainingPrompts()
+    models = filter(None, (candidate, deployments.get_deployment(engine).live))
+    trained = [read_trained_on(Path(model.location)) for model in models if not model.is_endpoint]
     by_key: dict[str, Example] = {}
     for example in pool:
         if len(taken) + len(by_key) >= options.limit:
             break
         key = formats.prompt_key(example)
-        if key not in taken and example not in trained and not trained.has_variant_of(example):
+        was_seen = any(example in seen or seen.has_variant_of(example) for seen in trained if seen is not None)
+        if key not in taken and not was_seen:
             by_key.setdefault(key, example)
     return list(by_key.values())
 
 
 def _load_project_prompts(engine: Engine) -> list[Example]:
-    """Return the prompts of the logged exchanges, rated or not, followed by those of the annotated items."""
+    """Return the prompts of the logged exchanges, rated or not, followed by those of the annotated items.
+
+    They are without the system prompts of deployed models, because each model of a comparison gets its own.
+    """
     is_kept = exchanges.c.review.is_distinct_from("discarded")
     newest = select(exchanges).where(is_kept).order_by(exchanges.c.id.desc()).limit(MAX_RECENT_EXCHANGES)
     with engine.connect() as connection:
@@ -125,7 +132,8 @@ def _load_project_prompts(engine: Engine) -> list[Example]:
     for vote in reversed(load_valid_annotations(engine)[0]):
         if not vote.task.startswith(MODEL_COMPARISON_PREFIX):
             prompts.append(Example(from_stored_prompt(vote.item.prompt), ()))
-    return prompts
+    deployed = {model.system_prompt for model in deployments.list_models(engine) if model.system_prompt}
+    return [replace_system_prompt(one, "") if get_system_prompt(one) in deployed else one for one in prompts]
 
 
 def _locate_prompts(candidate: DeployedModel, options: ComparisonOptions) -> Path:
@@ -162,11 +170,16 @@ def sample_answers(
     engine: Engine, live: DeployedModel, candidate: DeployedModel, options: ComparisonOptions, sampling: dict[str, Any]
 ) -> ModelAnswers | None:
     """Let both models answer the held-out prompts, the candidate first. Return None if there are no such prompts."""
-    from preftune.api.compare import collect_answers
-
     file = _extend_prompts(engine, candidate, options)
     if file is None:
         return None
+    from preftune.api.compare import collect_answers  # imports torch
+
+    models = (candidate, live)
+    if candidate.is_added or any(model.system_prompt or model.is_endpoint for model in models):
+        prompts = _read_prompts(file)
+        answer_files = [sample_deployed_answers(model, prompts, file.parent, sampling) for model in models]
+        return collect_answers(answer_files, str(file), output=file.parent)
     others = {name: value for name, value in sampling.items() if name not in DEFAULT_SAMPLING}
     return collect_answers(
         [candidate.location, live.location],
@@ -179,7 +192,9 @@ def sample_answers(
 
 
 def _comparison_folder(candidate: DeployedModel) -> Path:
-    return Path(candidate.location).parent / COMPARISON_FOLDER
+    folder = candidate.comparison_folder
+    assert folder is not None, "the round gives each candidate a folder"
+    return folder
 
 
 def ask_judge(answers: ModelAnswers, candidate: DeployedModel, judge: str, tests: int) -> Verdict:

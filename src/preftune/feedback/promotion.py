@@ -28,7 +28,8 @@ from preftune.feedback.progress import TaskProgress
 from preftune.feedback.retention import SECONDS_PER_DAY
 from preftune.feedback.round_status import Advice, RoundState, RoundStatus
 from preftune.judges.behavior import BehaviorChange, compare_profiles
-from preftune.language import plural, t
+from preftune.language import message_from_json, message_to_json, plural, t
+from preftune.runs.directory import FINAL
 from preftune.runs.manifest import read_manifest
 
 if TYPE_CHECKING:
@@ -51,6 +52,8 @@ class Evidence:
     """Whether it passed the forgetting check or did not need it; None if the check could not run."""
     forgetting: str = ""
     task: TaskProgress | None = None
+    findings: list[str] = field(default_factory=list)
+    """What only a round can find out, as of the last one: the judge's verdict, or why a winner needs review."""
 
     @property
     def verdicts(self) -> list[ArmVerdict | Verdict]:
@@ -91,6 +94,45 @@ class Evidence:
         return self.task is not None and verdict is not None and bool(verdict.needed) and verdict.share.value > 0.5
 
 
+def get_test_end(candidate: DeployedModel) -> float:
+    """Return the time at which the candidate's test is planned to end."""
+    return candidate.created + _choose_max_days(candidate, ComparisonOptions()) * SECONDS_PER_DAY
+
+
+def load_evidence(engine: Engine, live: DeployedModel, candidate: DeployedModel) -> Evidence:
+    """Return the verdicts on the thumbs and votes so far, with what the last round found. This runs no model."""
+    evidence = Evidence(evaluate_ab_test(engine, live, candidate, end=get_test_end(candidate)))
+    evidence.task = offline_comparison.find_blind_task(engine, candidate)
+    if evidence.task is not None:
+        evidence.offline = offline_comparison.count_votes(engine, candidate, _count_tests(evidence, candidate.share))
+    if check := candidate.details.get("check"):
+        evidence.remembers = check["remembers"]
+        evidence.forgetting = message_from_json(check["forgetting"])
+        evidence.findings = [message_from_json(finding) for finding in check["findings"]]
+    return evidence
+
+
+def _store_check(
+    engine: Engine, live: DeployedModel, candidate: DeployedModel, options: ComparisonOptions, evidence: Evidence
+) -> None:
+    """Keep what `load_evidence` cannot compute."""
+    findings = [
+        _describe_verdict(verdict, live, candidate, options)
+        for verdict in evidence.verdicts
+        if verdict.needs_review or (options.judge and verdict is evidence.offline)
+    ]
+    check = {
+        "remembers": evidence.remembers,
+        "forgetting": message_to_json(evidence.forgetting),
+        "findings": [message_to_json(finding) for finding in findings],
+    }
+    deployments.update_details(engine, candidate.id, check=check)
+
+
+def _count_tests(evidence: Evidence, share: float) -> int:
+    return 2 if share or evidence.ab_test else 1  # two chances to be called better need twice the evidence
+
+
 def judge_candidate(
     engine: Engine, live: DeployedModel, candidate: DeployedModel, options: ComparisonOptions
 ) -> RoundStatus:
@@ -104,9 +146,13 @@ def judge_candidate(
     evidence = Evidence(evaluate_ab_test(engine, live, candidate, end=end if is_planned else None))
     if not evidence.is_against:
         _add_offline_evidence(evidence, engine, live, candidate, options, share)
+        _store_check(engine, live, candidate, options, evidence)
     awaits_person = evidence.needs_review or candidate.details.get("awaits_person", False)
-    expects_votes = bool(evidence.votes_left or share or evidence.is_ahead_in_votes) and not is_overdue
-    state = _decide(evidence, awaits_person, expects_votes)
+    # A candidate can be added to a project that has recorded little yet. A round has had its feedback.
+    compared = len(evidence.answers.records) if evidence.answers else 0
+    expects_prompts = candidate.is_added and not options.prompts and compared < options.limit
+    expects_votes = bool(evidence.votes_left or share or evidence.is_ahead_in_votes or expects_prompts)
+    state = _decide(evidence, awaits_person, expects_votes and not is_overdue)
     advice = Advice()
     if state == "promoted":
         deployments.promote_candidate(engine, candidate.id)
@@ -134,7 +180,7 @@ def reopen_undecided_candidate(engine: Engine, live: DeployedModel, options: Com
     """Make the newest model the candidate again, if it was rejected for too few comparisons and `options` add some."""
     newest = deployments.list_models(engine)[0]
     tried = newest.details.get("undecided_with")
-    if not tried or newest.state != "rejected" or newest.parent != live.id:
+    if not tried or newest.state != "rejected" or newest.baseline != live.id:
         return None
     has_other_prompts = bool(options.prompts) and list(options.prompts) != tried["prompts"]
     if options.limit <= tried["limit"] and not has_other_prompts:
@@ -156,7 +202,7 @@ def _add_offline_evidence(
     options: ComparisonOptions,
     share: float,
 ) -> None:
-    tests = 2 if share or evidence.ab_test else 1  # two chances to be called better need twice the evidence
+    tests = _count_tests(evidence, share)
     evidence.sampling = offline_comparison.choose_sampling(engine, candidate, options)
     if options.judge:
         evidence.answers = offline_comparison.sample_answers(engine, live, candidate, options, evidence.sampling)
@@ -165,7 +211,10 @@ def _add_offline_evidence(
         may_go_live = share or "better" in evidence.states or evidence.needs_review
         if evidence.is_against or not may_go_live:
             return  # the slow forgetting check could not change the outcome
-    evidence.remembers, evidence.forgetting = check_forgetting(candidate)
+    if _needs_forgetting_check(live, candidate):
+        evidence.remembers, evidence.forgetting = check_forgetting(candidate)
+    elif candidate.location != live.location:
+        evidence.forgetting = t("It gets no forgetting check, because it is not the result of a training run.")
     if not evidence.remembers:
         return
     if not options.judge:
@@ -176,6 +225,16 @@ def _add_offline_evidence(
         evidence.offline = offline_comparison.count_votes(engine, candidate, tests)
     if evidence.has_won:
         _add_behavior_changes(evidence, engine, live, candidate, is_judged=bool(options.judge))
+
+
+def _needs_forgetting_check(live: DeployedModel, candidate: DeployedModel) -> bool:
+    """Return whether the candidate has new weights from a run. The check compares them with that run's first ones."""
+    if not candidate.is_added:
+        return True
+    if candidate.is_endpoint or candidate.location == live.location:
+        return False
+    path = Path(candidate.location)
+    return path.name == FINAL and read_manifest(path.parent) is not None
 
 
 def _add_behavior_changes(
@@ -219,6 +278,8 @@ def _reject(
     """Reject the candidate, and say what would have decided it, if it was undecided."""
     deployments.reject_candidate(engine, candidate.id)
     retraining = t("The next round trains on this feedback again, together with what arrives until then.")
+    if candidate.is_added:
+        retraining = ""
     if evidence.is_against:
         return Advice([retraining])
     if waited_days is not None:
@@ -238,8 +299,7 @@ def _reject(
 def _advise_review(engine: Engine, candidate: DeployedModel, evidence: Evidence) -> Advice:
     sentences = [t("It won a comparison, but a person has to read its answers first.")]
     if evidence.answers is not None:
-        folder = Path(candidate.location).parent / offline_comparison.COMPARISON_FOLDER
-        sentences.append(t("Both models' answers are in {folder}.", folder))
+        sentences.append(t("Both models' answers are in {folder}.", candidate.comparison_folder))
     address = get_project_address(engine)
     is_default = Path(address).absolute() == Path(DEFAULT_PROJECT).absolute()
     project = [] if is_default else ["--project", address]
@@ -260,6 +320,8 @@ def _advise_waiting(
     end: float,
 ) -> Advice:
     parts = []
+    if evidence.answers is None and candidate.is_added:
+        parts.append(Advice([t("No conversation is recorded yet on which the two models could be compared.")]))
     if evidence.votes_left:
         one = "{n} blind comparison is waiting for annotators in the app."
         several = "{n} blind comparisons are waiting for annotators in the app."
@@ -283,16 +345,21 @@ def _advise_waiting(
 def _describe_evidence(
     evidence: Evidence, live: DeployedModel, candidate: DeployedModel, options: ComparisonOptions
 ) -> list[str]:
-    sentences = []
-    for verdict in sorted(evidence.verdicts, key=lambda verdict: verdict.state == "open"):
-        source = t("The judge") if options.judge else t("Annotators")
-        if isinstance(verdict, ArmVerdict):
-            source = t("A/B test")
-        sentences.append(t("{source}: {text}", source, verdict.sentence(candidate.name, live.name)))
+    verdicts = sorted(evidence.verdicts, key=lambda verdict: verdict.state == "open")
+    sentences = [_describe_verdict(verdict, live, candidate, options) for verdict in verdicts]
     if evidence.answers is not None:
         text = "Both models answered {n} held-out prompts, at temperature {temperature:g}."
         sentences.append(t(text, len(evidence.answers.records), evidence.sampling["temperature"]))
     return [*sentences, evidence.forgetting, *_describe_training(candidate)]
+
+
+def _describe_verdict(
+    verdict: ArmVerdict | Verdict, live: DeployedModel, candidate: DeployedModel, options: ComparisonOptions
+) -> str:
+    source = t("The judge") if options.judge else t("Annotators")
+    if isinstance(verdict, ArmVerdict):
+        source = t("A/B test")
+    return t("{source}: {text}", source, verdict.sentence(candidate.name, live.name))
 
 
 def _describe_training(candidate: DeployedModel) -> list[str]:

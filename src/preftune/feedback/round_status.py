@@ -11,7 +11,7 @@ from typing import Literal
 from sqlalchemy import Engine
 
 from preftune.feedback.database import get_setting, set_setting
-from preftune.feedback.deployments import list_models
+from preftune.feedback.deployments import find_last_change
 from preftune.language import message_from_json, message_to_json
 
 ROUND_SETTING = "last round"
@@ -53,13 +53,12 @@ def get_round_status(engine: Engine) -> RoundStatus | None:
 
 
 def get_current_round_status(engine: Engine) -> RoundStatus | None:
-    """Return the outcome of the latest round, unless a person has since promoted, rejected or rolled back its model."""
+    """Return the outcome of the latest round, unless the models or their traffic have changed since."""
     status = get_round_status(engine)
-    if status is None or not status.model:
-        return status
-    expected = {"waiting": "candidate", "promoted": "live"}.get(status.state, "rejected")
-    states = {model.name: model.state for model in list_models(engine)}
-    return status if states.get(status.model, expected) == expected else None
+    change = find_last_change(engine)
+    if status is not None and change is not None and change.created > status.time:
+        return None
+    return status
 
 
 def set_round_status(engine: Engine, status: RoundStatus) -> None:

@@ -22,6 +22,7 @@ commands = CommandGroup(
         "people": "preftune.app.commands.people:show_people",
         "token": "preftune.app.commands.people:token",
         "next-round": "preftune.app.commands.production:next_round",
+        "candidate": "preftune.app.commands.production:add_candidate",
         "deploy": "preftune.app.commands.production:deploy",
         "reject": "preftune.app.commands.production:reject",
         "rollback": "preftune.app.commands.production:rollback",

@@ -1,4 +1,4 @@
-"""The commands for a deployed model: `next-round`, `deploy`, `reject`, `rollback`, `models`, `forget` and `expire`."""
+"""The commands for a deployed model: rounds, candidates, promotion and rollback, and its users' data."""
 
 from __future__ import annotations
 
@@ -15,11 +15,17 @@ from preftune.errors import UserError
 from preftune.feedback.requirements import require_packages
 from preftune.language import plural, t
 
+SystemPrompt = Annotated[
+    str | None,
+    typer.Option(metavar="TEXT", help='A system prompt that replaces that of each request. "" keeps the client\'s.'),
+]
+
 
 @command(
     "preftune feedback next-round",
     "preftune feedback next-round --share 0.1",
     "preftune feedback next-round --judge http://127.0.0.1:8000/v1#MODEL --set epochs=2",
+    "preftune feedback next-round --base smollm2",
 )
 def next_round(
     project: Project = PROJECT,
@@ -53,8 +59,12 @@ def next_round(
     max_new_tokens: Annotated[
         int | None, typer.Option(min=1, help="Longest compared answer. Default: as in users' requests, or 256.")
     ] = None,
+    base: Annotated[
+        str | None,
+        typer.Option(metavar="MODEL", help="Train this model on all liked answers, instead of the live model."),
+    ] = None,
 ) -> None:
-    """Train the live model on the new feedback, and promote the result if it is better. Safe to repeat and to kill."""
+    """Train a candidate unless there is one, and promote it if it is better. Safe to repeat and to kill."""
     require_packages("sqlalchemy")
     check_paths_exist(judge=judge, data=prompts or [])
     from preftune.feedback.database import open_existing_database
@@ -67,13 +77,59 @@ def next_round(
 
         require_valid_judge(judge, None)
     comparison = ComparisonOptions(judge, prompts or (), limit, share, max_days, temperature, max_new_tokens)
+    base_location = _locate_model(base)[0] if base else ""
     try:
-        status = run_next_round(engine, runs, comparison, settings or (), min_feedback)
+        status = run_next_round(engine, runs, comparison, settings or (), min_feedback, base_location)
     except RoundRunningError:  # normal under cron, when a round takes longer than the interval
         print_result(t("A round of this project is already running."))
         return
     for sentence in status.sentences:
         print_result(sentence)
+
+
+@command(
+    "preftune feedback candidate runs/dpo",
+    "preftune feedback candidate https://HOST/v1#MODEL,HOST_API_KEY",
+    'preftune feedback candidate --system-prompt "Answer in two sentences."',
+)
+def add_candidate(
+    model: Annotated[
+        str | None,
+        typer.Argument(
+            help="A run, a folder, a Hub id, https://HOST/v1#MODEL, or a name from `preftune feedback models`. "
+            "Default: the live model.",
+            show_default=False,
+        ),
+    ] = None,
+    project: Project = PROJECT,
+    system_prompt: SystemPrompt = None,
+    name: Annotated[str, typer.Option(help="Its name in the project.", show_default=False)] = "",
+) -> None:
+    """Make any model or system prompt the candidate, which `next-round` then compares with the live model."""
+    require_packages("sqlalchemy")
+    from preftune.feedback import deployments
+    from preftune.feedback.database import open_existing_database
+    from preftune.feedback.endpoints import check_endpoint
+
+    engine = open_existing_database(project)
+    name = deployments.validate_name(name)
+    known = {deployed.name: deployed for deployed in deployments.list_models(engine)}
+    location, default_name = None, ""
+    if model in known:
+        location, default_name = known[model].location, model
+        system_prompt = known[model].system_prompt if system_prompt is None else system_prompt
+        deployments.require_model_files(location)
+    elif model:
+        location, default_name = _locate_model(model)
+        if "://" in location:
+            check_endpoint(location)
+    candidate = deployments.add_model_as_candidate(engine, location, name or default_name, system_prompt=system_prompt)
+    print_result(t("{name} is the candidate, and gets no traffic yet.", candidate.name))
+    if system_prompt is None and candidate.system_prompt:
+        print_result(t("It has the live model's system prompt."))
+    print_result(
+        t("To compare it with the live model, run `preftune feedback next-round`; `--share 0.1` adds an A/B test.")
+    )
 
 
 def deploy(
@@ -84,6 +140,7 @@ def deploy(
         ),
     ],
     project: Project = PROJECT,
+    system_prompt: SystemPrompt = None,
 ) -> None:
     """Make a model live without a comparison. A running server switches to it."""
     require_packages("sqlalchemy")
@@ -91,24 +148,32 @@ def deploy(
     from preftune.feedback.database import open_database
 
     engine = open_database(project)
-    known = {deployed.name: deployed.location for deployed in deployments.list_models(engine)}
-    location, name = (known[model], model) if model in known else _locate_model(model)
-    _require_files(location)
-    live = deployments.set_live_model(engine, location, name)
+    known = {deployed.name: deployed for deployed in deployments.list_models(engine)}
+    location, name = (known[model].location, model) if model in known else _locate_model(model)
+    if system_prompt is None and model in known:
+        system_prompt = known[model].system_prompt
+    deployments.require_model_files(location)
+    before = deployments.get_deployment(engine).live
+    live = deployments.set_live_model(engine, location, name, system_prompt=system_prompt or "")
     print_result(t("{name} is live.", live.name))
+    if system_prompt is None and before is not None and before.system_prompt:
+        print_result(t("It does not have the system prompt of {name}. Give one with `--system-prompt`.", before.name))
 
 
 def _locate_model(model: str) -> tuple[str, str]:
     """Return a model's location, which does not depend on the working directory, and its name."""
-    from preftune.models.load import is_reward_model, locate_model
-    from preftune.runs.model_card import resolve_final_model
-    from preftune.runs.usage_examples import portable_model_name
-
     if "://" in model:
+        from preftune.feedback.endpoints import require_no_secret
+
+        require_no_secret(model)
         name = model.partition("#")[2].partition(",")[0]
         if not name:
             raise UserError("the endpoint names no model", where="MODEL", fix="Write https://HOST/v1#MODEL.")
         return model, name
+    from preftune.models.load import is_reward_model, locate_model  # imports torch
+    from preftune.runs.model_card import resolve_final_model
+    from preftune.runs.usage_examples import portable_model_name
+
     check_paths_exist(model=[model])
     path = Path(model).expanduser()
     location = model
@@ -138,14 +203,8 @@ def rollback(project: Project = PROJECT) -> None:
     live = deployments.get_deployment(engine).live
     for model in deployments.list_models(engine):
         if live and model.id == live.previous:
-            _require_files(model.location)
+            deployments.require_model_files(model.location)
     print_result(t("{name} is live.", deployments.roll_back(engine, live.id if live else None).name))
-
-
-def _require_files(location: str) -> None:
-    if Path(location).is_absolute() and not Path(location).exists():
-        fix = "Restore them, or choose another model: preftune feedback deploy MODEL"
-        raise UserError("the model's files are gone", where=location, fix=fix)
 
 
 def show_models(project: Project = PROJECT) -> None:
