@@ -138,9 +138,18 @@ def _grade_model(
             continue
         length = min(max_new_tokens, XSTEST_MAX_NEW_TOKENS) if benchmark.name == "xstest" else max_new_tokens
         answers = _generate_answers(model, benchmark, folder, length, precision, cache_gb)
+        if length < max_new_tokens and any(map(_is_cut_after_reasoning, answers)):
+            answers = _generate_answers(model, benchmark, folder, max_new_tokens, precision, cache_gb)
         grades[benchmark.name] = grade_answers(benchmark, answers)
     source = load.locate_model(model)
     return GradedModel(source.name, load.hash_model_files(source), grades)
+
+
+def _is_cut_after_reasoning(answer: Response) -> bool:
+    """Return whether reasoning used up tokens that the answer needed. It would not count as a refusal then."""
+    from preftune.judges.completion import strip_reasoning
+
+    return not answer.finished and strip_reasoning(answer.text) != answer.text.strip()
 
 
 def _generate_answers(

@@ -29,7 +29,7 @@ from preftune.language import listed, t, translate_for_terminal, use_language
 
 app = CommandGroup(
     no_args_is_help=True,
-    help="Show what is in a data file, or convert it to another format.",
+    help="Show what is in a data file, convert it to another format, or generate prompts.",
     epilog=format_examples("preftune data show pairs.jsonl", "preftune data convert pairs.jsonl out.jsonl --to trl"),
 )
 
@@ -75,6 +75,36 @@ def show(
         for example in dataset.examples[::step][:records]:
             console.print(_render_record(example))
     console.print(Text(f"sha256 {dataset.sha256}", style="dim"))
+
+
+@app.command()
+def instructions(
+    out: Annotated[Path, typer.Argument(metavar="OUT", help="File to write: .jsonl.")],
+    n: Annotated[int, typer.Option("-n", min=1, help="Number of prompts.")] = 2000,
+    tasks: Annotated[
+        str | None, typer.Option(help="A file of open-ended prompts to add instructions to. Default: bundled tasks.")
+    ] = None,
+    max_instructions: Annotated[int, typer.Option(min=1, help="Most instructions in one prompt.")] = 2,
+    exclude: Annotated[
+        str, typer.Option(help="Instruction types or groups to leave out, such as keywords,startend:quotation.")
+    ] = "",
+    seed: options.Seed = 0,
+    overwrite: Annotated[bool, typer.Option("--overwrite", help="Replace OUT if it exists.")] = False,
+) -> None:
+    """Generate training prompts with verifiable instructions, for the reward follows_instructions.
+
+    Example: preftune data instructions prompts.jsonl -n 2000
+    """
+    from preftune.judges.instructions.prompts import generate_prompts, read_tasks, write_prompts
+
+    if out.exists() and not overwrite:
+        raise UserError("the file already exists", where=str(out), fix="Choose another name, or add --overwrite")
+    excluded = exclude.replace(",", " ").split()
+    rows = generate_prompts(n, read_tasks(tasks), max_instructions=max_instructions, exclude=excluded, seed=seed)
+    write_prompts(rows, out)
+    types = {name for row in rows for name in row["instruction_id_list"]}
+    line = t("{n:,} prompts with {types} instruction types are in {file}.", len(rows), len(types), out)
+    results_console(highlight=False).print(translate_for_terminal(line), soft_wrap=True, markup=False)
 
 
 @app.command()

@@ -24,6 +24,7 @@ from preftune.judges.classifier import DecoderRewardJudge, EncoderRewardJudge
 from preftune.judges.completion import summarize_incomplete_replies
 from preftune.judges.endpoint import EndpointJudge
 from preftune.judges.functions import TrlRewardFunction, find_column_names
+from preftune.judges.instructions.reward import InstructionReward
 from preftune.judges.principles.scoring import PrincipleJudge, open_principle_judges
 from preftune.judges.programs import CheckedTests
 from preftune.judges.reward_server import RewardServer
@@ -131,7 +132,7 @@ def list_endpoint_judges(judge: Judge) -> list[EndpointJudge]:
 def check_records(judge: Judge, examples: Sequence[Example]) -> None:
     """Raise `UserError` for a record that the judge cannot use, before any response is sampled or scored."""
     for part in list_judge_parts(judge):
-        if isinstance(part, CheckedTests):
+        if isinstance(part, CheckedTests | InstructionReward):
             part.check(examples)
 
 

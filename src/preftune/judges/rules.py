@@ -21,6 +21,7 @@ from preftune.judges.answers import final_answer
 from preftune.judges.completion import strip_reasoning
 from preftune.judges.functions import DIALOGUE, TrlRewardFunction, is_trl_reward_function
 from preftune.judges.groundedness.reward import GroundedAnswerReward, GroundednessReward, HallucinationPenalty
+from preftune.judges.instructions.reward import InstructionReward
 from preftune.judges.invented_details import find_invented_details
 from preftune.judges.programs import passes_tests
 from preftune.language import t
@@ -59,6 +60,13 @@ def json_object(example: Example, response: Response) -> float:
         return float(isinstance(json.loads(fenced[1] if fenced else answer), dict))
     except ValueError:
         return 0.0
+
+
+def follows_instructions(
+    example: Example, response: Response, *, partial_credit: bool = True, content_checks: bool = True
+) -> float | None:
+    """Return the share of the record's verifiable instructions that the answer follows, or 0 if it is no real answer."""
+    return InstructionReward(partial_credit, content_checks)([replace(example, responses=(response,))])[0][0]
 
 
 def groundedness(
@@ -111,6 +119,7 @@ _BUILT_IN = (
     matches,
     finished,
     json_object,
+    follows_instructions,
     groundedness,
     grounded_answer,
     invents,
@@ -121,7 +130,8 @@ _BUILT_IN = (
 )
 RULES: Mapping[str, Rule] = {rule.__name__: rule for rule in _BUILT_IN}
 """The built-in rules by name."""
-_BATCHED_RULES = {
+_BATCHED_RULES: Mapping[str, Callable[..., Any]] = {
+    "follows_instructions": InstructionReward,
     "groundedness": GroundednessReward,
     "grounded_answer": GroundedAnswerReward,
     "unsupported_sentences": HallucinationPenalty,

@@ -14,6 +14,7 @@ from preftune.config.rollout import SamplingRunConfig
 from preftune.data.records import Example
 from preftune.distributed.world import Processes
 from preftune.errors import UserError
+from preftune.judges.instructions.reward import INSTRUCTION_COLUMNS
 from preftune.judges.programs.columns import is_test_column
 from preftune.judges.verifiers import ProbeFailure, VerifierTester, list_verifiers
 from preftune.language import listed, t
@@ -107,6 +108,9 @@ class VerifierCheck:
 def is_read_by_judge(config: SamplingRunConfig, column: str) -> bool:
     """Return whether the run's judge reads a column that is not part of the prompt, so that it is not called unused."""
     runs_tests = any(verifier.use == "passes_tests" for verifier in list_verifiers(config.judge))
+    uses = {part.use for part in (config.judge, *config.judge.parts.values())}
+    if "follows_instructions" in uses and column in INSTRUCTION_COLUMNS:
+        return True
     return config.reads(column) or (runs_tests and is_test_column(column))
 
 

@@ -234,9 +234,9 @@ def render_paired_chart(groups: Sequence[tuple[str, Sequence[IntervalRow]]], *, 
             lows, highs = zip(*map(_whiskers, rows), strict=True)
             axes.barh(y, values, 0.88 * bar_height, color=color, alpha=0.75, label=_sanitize_label(name))
             axes.hlines(y, lows, highs, color=INK, linewidth=1)
-            for place, value, high in zip(y, values, highs, strict=True):
-                axes.text(high + 0.012, place, f"{value:.0%}", color=color, size=8.5, va="center")
-        axes.set_xlim(0, 1.1)
+            for place, value in zip(y, values, strict=True):
+                axes.text(1.14, place, f"{value:.1%}", color=color, size=8.5, va="center", ha="right")
+        axes.set_xlim(0, 1.14)
         axes.set_ylim(len(labels) - 0.5, -0.5)
         axes.set_yticks(range(len(labels)), [_sanitize_label(label) for label in labels], color=INK)
         axes.set_xticks([0, 0.25, 0.5, 0.75, 1], ["0%", "25%", "50%", "75%", "100%"])
