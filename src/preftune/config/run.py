@@ -284,7 +284,9 @@ class RunConfig(Section):
             "is dropped."
         ),
     )
-    lr: float = Field(1e-5, gt=0, description="Peak learning rate. With `lora` the default is 10 times as high.")
+    lr: Annotated[float, Field(gt=0)] | Literal["auto"] = Field(
+        1e-5, description="Peak learning rate, or auto to choose one. With `lora` the default is 10 times as high."
+    )
     schedule: Literal["cosine", "linear", "constant"] = Field(
         "cosine", description="Learning rate schedule after the warmup."
     )
@@ -623,6 +625,9 @@ class RunConfig(Section):
         )
         why = t("`restart` and `resume: {resume}` exclude each other", self.resume)
         refuse(self.restart and self.resume != "auto", "restart", why)
+        refuse(self.lr == "auto" and self.draws, "lr", "`lr: auto` has no rule for image models: give a number")
+        why = "with `lr: auto` the critic's rate follows the policy's: leave out `critic_lr`, or give `lr` a number"
+        refuse(self.lr == "auto" and getattr(self.method, "critic_lr", None), "method.critic_lr", why)
         why = "`min_lr_ratio` has no effect with `schedule: constant`: the learning rate does not fall"
         refuse(self.schedule == "constant" and self.changed("min_lr_ratio"), "min_lr_ratio", why)
         return self
@@ -653,7 +658,10 @@ def make_run_config_class(
     needs_values = any(field.is_required() for field in settings.model_fields.values())
     method = Field(description=description) if needs_values else Field(settings(), description=description)
     kind = with_defaults(base, defaults, method=(settings, method))
-    kind.model_fields["lr"].description = t("Peak learning rate. With `lora` the default is {lr:g}.", kind.lora_lr())
+    kind.model_fields["lr"].description = t(
+        "Peak learning rate, or auto to choose one by model size and steps. With `lora` the default is {lr:g}.",
+        kind.lora_lr(),
+    )
     if uses_reference is not None:
         kind.uses_reference = staticmethod(uses_reference)
     return kind

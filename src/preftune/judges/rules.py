@@ -65,7 +65,7 @@ def json_object(example: Example, response: Response) -> float:
 def follows_instructions(
     example: Example, response: Response, *, partial_credit: bool = True, content_checks: bool = True
 ) -> float | None:
-    """Return the share of the record's verifiable instructions that the answer follows, or 0 if it is no real answer."""
+    """Return the share of the record's verifiable instructions that the answer follows; 0 if it is no real answer."""
     return InstructionReward(partial_credit, content_checks)([replace(example, responses=(response,))])[0][0]
 
 

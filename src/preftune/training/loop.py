@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, Protocol
 
+from transformers import PreTrainedModel
+
 from preftune.errors import NonFiniteError, UserError, is_out_of_memory
 from preftune.language import listed, t
 from preftune.runs import checkpoint
@@ -19,6 +21,7 @@ from preftune.runs.callbacks import Moment
 from preftune.runs.directory import CHECKPOINTS
 from preftune.runs.job import Job
 from preftune.runs.model_card import write_model_card
+from preftune.training.auto_lr import REFERENCE_WIDTH, compute_auto_lr, describe_auto_lr, format_lr
 from preftune.training.check import require_metric
 from preftune.training.learner import BaseLearner, Interrupted, LearningRateSchedule, StepResult
 from preftune.training.metrics import format_evaluation, format_progress
@@ -77,6 +80,8 @@ class LoopProgress:
     """The reason why a callback stopped the run."""
     total: int = 0
     """Planned number of steps; 0 in checkpoints of earlier releases."""
+    auto_lr: float | None = None
+    """What `lr=auto` chose at the start. It stays when the run is extended, or the rule changes."""
 
 
 @dataclass
@@ -109,8 +114,21 @@ class TrainingLoop:
                 fix = t("Set it below {steps}, or set reference_sync to null.", self.total)
             raise UserError(what, where="reference_sync.every", fix=fix)
         learner.optimizer = make_optimizer_from_config(config, learner.parameters, learner.lr_scale)
-        learner.schedule = LearningRateSchedule(
-            config.lr, self.total, config.warmup, config.schedule, config.min_lr_ratio
+        if config.lr == "auto":
+            self.progress.auto_lr = compute_auto_lr(config, self._find_width(), self.total)
+        self._set_schedule()
+
+    def _find_width(self) -> int:
+        """Return the hidden size of the language model."""
+        configs = (module.config for module in self.learner.model.modules() if isinstance(module, PreTrainedModel))
+        return next((int(config.get_text_config().hidden_size) for config in configs), REFERENCE_WIDTH)
+
+    def _set_schedule(self) -> None:
+        config = self.config
+        lr = self.progress.auto_lr if config.lr == "auto" else config.lr
+        assert lr is not None
+        self.learner.schedule = LearningRateSchedule(
+            lr, self.total, config.warmup, config.schedule, config.min_lr_ratio
         )
 
     def restore(self) -> bool:
@@ -136,6 +154,12 @@ class TrainingLoop:
             self.rng = newest.state["rng"]
             job.callbacks.restore(newest.state.get("callbacks", {}))
             job.console.print(t("Resuming after step {step}.", step))
+        if self.progress.auto_lr is not None:
+            self._set_schedule()
+            line = t("lr=auto: {lr}, as chosen when this run began.", format_lr(self.progress.auto_lr))
+            if step is None:
+                line = describe_auto_lr(self.config, self._find_width(), self.total)
+            job.console.print(line, soft_wrap=True, highlight=False)
         if job.directory is not None:
             job.directory.metrics.truncate(-1 if step is None else step, evaluated=not self.progress.evaluation_due)
         return step is not None

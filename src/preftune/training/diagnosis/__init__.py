@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -17,6 +18,7 @@ from preftune.language import t
 from preftune.runs.directory import CHANGE_FILE
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, read_metrics
+from preftune.training.auto_lr import estimate_auto_lr
 from preftune.training.diagnosis.evidence import Row, RunEvidence, get_values
 from preftune.training.diagnosis.offline import diagnose_offline
 from preftune.training.diagnosis.online import diagnose_equal_scores, diagnose_online
@@ -41,17 +43,23 @@ def diagnose_run(folder: Path, rows: Sequence[Row] | None = None) -> Diagnosis |
     score_change = None
     if (folder / CHANGE_FILE).exists():
         score_change = json.loads((folder / CHANGE_FILE).read_text())
-    return diagnose_metrics(manifest.rows_until_final(rows), manifest.config, score_change)
+    auto_lr = estimate_auto_lr(folder, manifest, max(row["step"] for row in rows))
+    return diagnose_metrics(manifest.rows_until_final(rows), manifest.config, score_change, auto_lr=auto_lr)
 
 
 def diagnose_metrics(
-    rows: Sequence[Row], config: Mapping[str, Any], score_change: Mapping[str, float] | None = None
+    rows: Sequence[Row],
+    config: Mapping[str, Any],
+    score_change: Mapping[str, float] | None = None,
+    *,
+    auto_lr: float | None = None,
 ) -> Diagnosis:
     """Diagnose a run from its metrics up to the final model, and its settings.
 
-    `score_change` is the paired change in the held-out score, for runs that store one.
+    `score_change` is the paired change in the held-out score, for runs that store one. `auto_lr` is the rate that
+    `lr=auto` would have chosen.
     """
-    run = RunEvidence.from_rows(rows, config, score_change)
+    run = replace(RunEvidence.from_rows(rows, config, score_change), auto_lr=auto_lr)
     if not run.train:
         finding = t("the final model is the starting model, because no later one was better")
         return Diagnosis(Outcome.HARDLY_MOVED, finding, run.advise_lower_lr())

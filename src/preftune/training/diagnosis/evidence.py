@@ -10,6 +10,7 @@ from statistics import fmean, stdev
 from typing import Any, Self
 
 from preftune.language import t
+from preftune.training.auto_lr import format_lr
 from preftune.training.diagnosis.result import Advice
 
 Row = Mapping[str, Any]
@@ -18,6 +19,8 @@ MIN_STEPS = 4
 """With fewer steps, the noise between steps cannot be estimated."""
 MIN_HELD_OUT = 10
 """A change on fewer held-out records is not trusted."""
+MIN_LR_CHANGE = 3
+"""`lr=auto` is suggested only if it changes the rate by this factor, in the needed direction."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +61,8 @@ class RunEvidence:
     evaluations: Sequence[Row]
     config: Mapping[str, Any]
     score_change: Mapping[str, float] | None = None
+    auto_lr: float | None = None
+    """What `lr=auto` would have chosen, if that is known and the run did not use it."""
 
     @classmethod
     def from_rows(
@@ -110,18 +115,31 @@ class RunEvidence:
             return None
         return Change(*values)
 
+    @property
+    def lr(self) -> float:
+        """The peak learning rate."""
+        configured = self.config.get("lr", 0.0)
+        if configured == "auto":
+            return max(get_values(self.train, "lr"), default=0.0)
+        return float(configured)
+
     def scale_lr(self, factor: float) -> str:
         """Return the run's learning rate times `factor` as a setting."""
-        lr = self.config.get("lr", 0.0) * factor
-        return f"lr={lr:.0e}".replace("e-0", "e-")
+        if not self.lr:  # `lr=auto`, and no step shows its choice
+            return "lr=auto"
+        return f"lr={self.lr * factor:.0e}".replace("e-0", "e-")
 
     def advise_higher_lr(self) -> Advice:
         """Advise a run that changed too little."""
+        if self.auto_lr is not None and self.auto_lr >= MIN_LR_CHANGE * self.lr:
+            return Advice(t("Try `lr=auto` ({lr} for this run), or more steps.", format_lr(self.auto_lr)), "lr=auto")
         setting = self.scale_lr(10)
         return Advice(t("Try `{setting}`, or more steps.", setting), setting)
 
     def advise_lower_lr(self) -> Advice:
         """Advise a run that changed too much."""
+        if self.auto_lr is not None and MIN_LR_CHANGE * self.auto_lr <= self.lr:
+            return Advice(t("Try `lr=auto` ({lr} for this run).", format_lr(self.auto_lr)), "lr=auto")
         setting = self.scale_lr(0.1)
         return Advice(t("Try `{setting}`.", setting), setting)
 

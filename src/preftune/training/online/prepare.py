@@ -422,7 +422,7 @@ def make_learner(
     if policy_gradient.critic:
         learner.critic_warmup = options.critic_warmup
         learner.critic_lr_scale = 9.0
-        if options.critic_lr:
+        if options.critic_lr and config.lr != "auto":
             learner.critic_lr_scale = options.critic_lr / config.lr
     policy_parameters = {name: p for name, p in learner.parameters.items() if name.startswith("backbone.")}
     if config.average is not None:
