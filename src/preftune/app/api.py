@@ -143,7 +143,7 @@ def add_feedback(request: Request, program: ApiUser, body: NewFeedback) -> JSONR
 def delete_user_data(request: Request, program: ApiUser, user: str) -> JSONResponse:
     """Delete an end user's conversations and feedback."""
     deleted = delete_end_user(get_engine(request), user, program.id)
-    return JSONResponse({"deleted": deleted.exchanges, "models": list(deleted.models)})
+    return JSONResponse({"deleted": deleted.exchanges, "models": list(deleted.models), "remaining": deleted.remaining})
 
 
 @router.post("/judgements")

@@ -46,6 +46,7 @@ from preftune.app.render import StaticAssets
 from preftune.app.security import API_PREFIX, SECURITY_HEADERS, RateLimiter, SecurityMiddleware
 from preftune.errors import UserError
 from preftune.feedback import people
+from preftune.feedback.copies import remember_runs_folder
 from preftune.feedback.database import get_secret_key
 from preftune.serving.limits import RateLimited
 
@@ -93,6 +94,7 @@ def create_app(
     state.sign_ins = RateLimiter(10, 300)
     state.speakers = speakers or {}
     state.runs = runs
+    remember_runs_folder(engine, runs)
     state.training = may_train
     state.estimates = EstimateCache()
     state.command = command

@@ -29,6 +29,7 @@ from preftune.app.accounts import (
 )
 from preftune.app.documents import get_project_documents
 from preftune.app.forms import save_questions, text_fields
+from preftune.app.privacy import may_read_run
 from preftune.data.held_out import HELD_OUT
 from preftune.data.lineage import find_source_runs
 from preftune.errors import UserError
@@ -240,6 +241,7 @@ def show_comparison(
         "title": model_choices.model_title(state.runs, run),
         "addresses": state.addresses,
         "may_start": state.training,
+        "may_read": may_read_run(request, person, run),
     }
     if again or job is None or job.state != "finished" or answers is None or compared is None:
         judges = _list_reward_models(request, source, config)
@@ -262,6 +264,8 @@ def show_comparison(
         )
     words = q.casefold().split()
     matching = [question for question in compared.filter_questions(only) if _contains_words(question, words)]
+    if not common["may_read"]:
+        matching = []
     comments_by_prompt = load_comments_by_prompt(state.engine)
     rows = []
     for question in matching[(page - 1) * QUESTIONS_PER_PAGE : page * QUESTIONS_PER_PAGE]:

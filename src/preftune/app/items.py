@@ -9,6 +9,7 @@ from fastapi import APIRouter, Query, Request
 from fastapi.responses import Response
 
 from preftune.app.accounts import Admin, Reader, RowId, get_engine, redirect, render_response
+from preftune.app.privacy import may_read_chats, may_read_item, refuse_unless
 from preftune.app.results import get_latest_results
 from preftune.feedback import stored_items
 from preftune.feedback.kinds import split_steps
@@ -48,7 +49,15 @@ def list_items(
     if better and worse:
         only = stored_items.find_items_won_by(engine, better, worse)
     count, matches = stored_items.search_items(
-        engine, search, _parse_id(task), state, _parse_id(by), disputes.items if disputes else (), page, only
+        engine,
+        search,
+        _parse_id(task),
+        state,
+        _parse_id(by),
+        disputes.items if disputes else (),
+        page,
+        only,
+        without_chats=not may_read_chats(person),
     )
     chosen = {"search": search, "task": task, "state": state, "by": by, "better": better, "worse": worse}
 
@@ -78,6 +87,7 @@ def list_items(
 @router.get("/{item}")
 def show_item(request: Request, person: Reader, item: RowId) -> Response:
     """Show an item with its responses, their models and all votes."""
+    refuse_unless(may_read_item(request, person, item))
     details = stored_items.load_item_details(get_engine(request), item)
     steps = split_steps(details.texts[0]) if details.kind == "steps" else []
     return render_response(request, "item.html", person, whole=details, steps=steps)

@@ -22,12 +22,13 @@ from preftune.app import model_choices
 from preftune.app.accounts import Admin, FormText, Reader, get_engine, record_event, redirect, render_response
 from preftune.app.compare import AnswerRow, RunComparison, answer_texts, compute_answer_statistics, load_comparison
 from preftune.app.people import external_url, get_network_state
+from preftune.app.privacy import may_read_chats, may_read_run
 from preftune.app.security import SECURITY_HEADERS
 from preftune.evaluation.reports.side_by_side import highlight_differences
 from preftune.feedback import links
 from preftune.feedback.database import is_small_project, run_in_worker, start_in_worker
 from preftune.feedback.deployments import count_thumbs_by_model
-from preftune.feedback.export import escape_csv_cell, write_annotation_table, write_records
+from preftune.feedback.export import escape_csv_cell, write_annotation_table, write_records, write_table_without_chats
 from preftune.feedback.guidelines import has_any_guideline_changed
 from preftune.feedback.models import ModelMean, find_tasks_without_model_names, set_model_names
 from preftune.feedback.people import Person
@@ -177,8 +178,9 @@ def name_models(
 def download_records(
     request: Request, person: Reader, own_answers: bool = False, newest_guideline: bool = False
 ) -> Response:
-    """Download all annotated items as training records."""
+    """Download all annotated items as training records. Only administrators also get end users' feedback."""
     options = {"own_answers": own_answers, "newest_guideline": newest_guideline}
+    options["without_chats"] = not may_read_chats(person)
     flags = [name for name, enabled in options.items() if enabled]
     return _download_response(request, "feedback.jsonl", "application/jsonl", write_records, *flags)
 
@@ -192,7 +194,8 @@ def download_votes(request: Request, person: Reader, task: OptionalTaskId = None
     if task is not None and task not in names:
         raise HTTPException(404, "There are no votes of this task yet.")
     only_task = [names[task]] if task else []
-    return _download_response(request, f"votes.{extension}", MEDIA_TYPES[extension], write_annotation_table, *only_task)
+    write = write_annotation_table if may_read_chats(person) else write_table_without_chats
+    return _download_response(request, f"votes.{extension}", MEDIA_TYPES[extension], write, *only_task)
 
 
 def _download_response(
@@ -299,7 +302,7 @@ def _render_summary(request: Request, person: Person | None, about: Mapping[str,
             found=compared.found,
             verdict=compared.verdict,
             title=model_choices.model_title(request.app.state.runs, run),
-            examples=_sample_examples(compared, run),
+            examples=_sample_examples(compared, run) if may_read_run(request, person, run) else [],
             warnings=compute_answer_statistics(compared.found),
             **common,
         )

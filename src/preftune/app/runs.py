@@ -18,6 +18,7 @@ from fastapi.responses import HTMLResponse, Response
 from preftune.app import model_choices
 from preftune.app.accounts import Admin, FormText, Reader, get_engine, record_event, redirect, render_response
 from preftune.app.compare import load_comparison
+from preftune.app.privacy import may_read_run, refuse_unless
 from preftune.data.formats.file_rows import SourceRow
 from preftune.data.lineage import parse_id_ranges
 from preftune.errors import UserError
@@ -118,6 +119,7 @@ def show_run(request: Request, person: Reader, run: Annotated[list[str], Query(d
         "run.html",
         person,
         run=entry,
+        may_read=may_read_run(request, person, entry.name),
         curves=_build_curves(entry.metrics),
         result=_evaluation_summary(entry),
         diagnosis=_diagnose(entry),
@@ -165,6 +167,7 @@ def show_report(request: Request, person: Reader, run: str) -> Response:
     from preftune.evaluation.reports.page import render_run_report
 
     entry = _require_run(request, run)
+    refuse_unless(may_read_run(request, person, run))
     return _report_response(
         person.language, lambda: render_run_report(entry.folder, home=f"{router.prefix}/view?run={quote(run)}")
     )
@@ -174,6 +177,7 @@ def _render_run_comparison(request: Request, person: Any, names: Sequence[str]) 
     from preftune.evaluation.reports.compare import render_comparison
 
     selected = [_require_run(request, name) for name in names]
+    refuse_unless(all(may_read_run(request, person, name) for name in names))
     folders = [entry.folder for entry in selected if entry.run]
     return _report_response(person.language, lambda: render_comparison(folders, home=router.prefix))
 

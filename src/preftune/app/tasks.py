@@ -16,6 +16,7 @@ from preftune.app.accounts import Admin, FormText, Reader, RowId, get_engine, re
 from preftune.app.documents import get_project_documents
 from preftune.app.forms import text_fields
 from preftune.app.markdown import render_markdown
+from preftune.app.privacy import may_read_chats
 from preftune.errors import UserError
 from preftune.evaluation.reports.side_by_side import highlight_differences
 from preftune.feedback import demo, stored_items, tasks
@@ -72,7 +73,7 @@ def require_task(request: Request, number: int) -> Task:
 def _render_task(request: Request, person: Person, task: Task, status: int = 200, /, **values: Any) -> Response:
     added = tasks.list_batches(get_engine(request), task.id)
     corrected = {}
-    if values.get("ready") and len(added) > 1:
+    if values.get("ready") and len(added) > 1 and may_read_chats(person):  # the questions may be from chats
         corrected = tasks.find_corrected_items(get_engine(request), task.id, added[0].key)
     differences = [
         _diff_items(get_engine(request), old, new) for old, new in list(corrected.items())[:MAX_DIFFERENCES_SHOWN]
@@ -204,7 +205,8 @@ def revert_addition(
 @router.get("/tasks/{number}/judgements.jsonl")
 def download_task_records(request: Request, person: Reader, number: RowId) -> Response:
     """Download the task's annotated items as training records."""
-    records, _ = build_training_records(get_engine(request), require_task(request, number).name)
+    name = require_task(request, number).name
+    records, _ = build_training_records(get_engine(request), name, without_chats=not may_read_chats(person))
     if not records:
         raise HTTPException(404, "There is nothing to download yet.")
     headers = {"Content-Disposition": 'attachment; filename="judgements.jsonl"'}

@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 
 from sqlalchemy import ColumnElement, Engine, Text, and_, case, cast, exists, null, or_, select, true
 
+from preftune.feedback.chat_items import IS_CHAT_ITEM, load_chat_items
 from preftune.feedback.database import get_project_id
 from preftune.feedback.guidelines import get_current_guideline
+from preftune.feedback.masking import load_team_values, mask_annotation_value, mask_copied_values, mask_item
 from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX, Item
 from preftune.feedback.schema import assignments, items, judgements, persons, responses, tasks
 
@@ -98,6 +100,8 @@ class Annotation(NamedTuple):
     """Whether this is an adjudicator's decision on a disputed item, rather than a vote."""
     is_outdated: bool = False
     """Whether it was made under an older version of the guideline."""
+    is_from_chat: bool = False
+    """Whether the item may hold an end user's text. Personal data in it is masked."""
 
     @property
     def texts(self) -> list[str]:
@@ -149,6 +153,8 @@ def load_valid_annotations(engine: Engine, task: str | None = None) -> tuple[lis
             if row.id in annotated_ids:
                 meta = {**row.meta, "project": project, **chances.get(row.id, {})}
                 items_by_id[row.id] = Item(row.prompt, texts[row.id], meta, row.gold)
+        chat_items = load_chat_items(connection) & annotated_ids
+        team_values = load_team_values(connection) if chat_items else frozenset()
     valid = []
     excluded = Counter[str]()
     for row in rows:
@@ -171,8 +177,18 @@ def load_valid_annotations(engine: Engine, task: str | None = None) -> tuple[lis
             is_verdict=row.state == VERDICT,
             is_outdated=bool(guideline.text.strip()) and (row.guideline or 0) < guideline.id,
         )
-        valid.append(annotation)
+        valid.append(_mask_annotation(annotation, team_values) if row.item in chat_items else annotation)
     return valid, excluded
+
+
+def _mask_annotation(annotation: Annotation, team_values: Set[str]) -> Annotation:
+    item = annotation.item
+    return annotation._replace(
+        item=mask_item(item, team_values),
+        value=annotation.value and mask_annotation_value(annotation.value, item, team_values),
+        comment=annotation.comment and mask_copied_values(annotation.comment, item, team_values),
+        is_from_chat=True,
+    )
 
 
 def iter_annotations_after(
@@ -191,6 +207,7 @@ def iter_annotations_after(
             items.c.gold,
             tasks.c.kind,
             persons.c.name.label("annotator"),
+            IS_CHAT_ITEM.label("is_from_chat"),
         )
         .select_from(ANNOTATION_JOIN)
         .where(judgements.c.id > last)
@@ -208,8 +225,12 @@ def iter_annotations_after(
             .order_by(responses.c.item, responses.c.number)
         )
         for response in connection.execute(of_items):
-            texts[response.item].append({"text": response.text, "model": response.model})
+            texts[response.item].append((response.text, response.model))
+        team_values = load_team_values(connection) if any(row.is_from_chat for row in rows) else frozenset()
     for row in rows:
+        vote = Annotation(row.kind, Item(row.prompt, texts[row.item]), row.annotator, row.value, comment=row.comment)
+        if row.is_from_chat:
+            vote = _mask_annotation(vote, team_values)
         yield {
             "id": row.id,
             "assignment": row.assignment,
@@ -217,13 +238,13 @@ def iter_annotations_after(
             "kind": row.kind,
             "item": row.item,
             "annotator": row.annotator,
-            "value": row.value,
-            "comment": row.comment,
+            "value": vote.value,
+            "comment": vote.comment,
             "seconds": row.seconds,
             "created": datetime.fromtimestamp(row.created, UTC).isoformat(timespec="seconds"),
             "is_test": row.gold is not None,
-            "prompt": row.prompt,
-            "responses": texts[row.item],
+            "prompt": vote.item.prompt,
+            "responses": [{"text": text, "model": model} for text, model in vote.item.responses],
         }
 
 

@@ -18,6 +18,7 @@ from preftune.data.records import Comparison, Example, Response
 from preftune.feedback.database import get_project_id
 from preftune.feedback.exchanges import Exchange, row_to_exchange
 from preftune.feedback.images import from_stored_prompt
+from preftune.feedback.masking import load_team_values, mask_exchange
 from preftune.feedback.schema import exchanges
 
 MIN_USER_CAP = 10
@@ -35,13 +36,14 @@ NO_PREFERENCE_REASON = "no response was preferred over another"
 def build_exchange_records(engine: Engine, since: float = 0.0) -> tuple[list[Example], Counter[str]]:
     """Return the records of the feedback given after `since`, and the number of unused exchanges by reason.
 
-    Each record's `meta["exchanges"]` has the ids of the exchanges that it was built from.
+    Each record's `meta["exchanges"]` has the ids of the exchanges that it was built from. Personal data is masked.
     """
     is_new = exchanges.c.updated > since
     replaced = select(exchanges.c.regenerates).where(is_new)
     query = select(exchanges).where(or_(is_new, exchanges.c.completion_id.in_(replaced))).order_by(exchanges.c.id)
     with engine.connect() as connection:
         loaded = [row_to_exchange(row) for row in connection.execute(query)]
+        team_values = load_team_values(connection)
     if not loaded:
         return [], Counter()
     unused = Counter[str]()
@@ -59,7 +61,7 @@ def build_exchange_records(engine: Engine, since: float = 0.0) -> tuple[list[Exa
     project = get_project_id(engine)
     records = []
     for group in _group_by_question(sorted([*reviewed, *capped], key=lambda exchange: exchange.id)):
-        record = _build_record(group, project)
+        record = _build_record([mask_exchange(exchange, team_values) for exchange in group], project)
         if record is not None:
             records.append(record)
             continue

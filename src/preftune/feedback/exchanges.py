@@ -25,7 +25,8 @@ MAX_FEEDBACK_LENGTH = 20_000
 SAMPLING_SETTINGS = ("temperature", "top_p", "top_k", "min_p", "repetition_penalty", "max_new_tokens")
 """The settings of a request that are recorded, by their names in `preftune.sample`."""
 
-Review = Literal["corrected", "sent", "discarded"]
+Review = Literal["corrected", "sent", "discarded", "kept"]
+"""`kept` only clears an exchange from the inbox: its thumb is trained on, and it expires, as before the review."""
 
 
 class UnknownExchangeError(UserError):
@@ -163,6 +164,8 @@ def record_feedback(
                 raise UnknownExchangeError(completion_id)
             given["end_user"] = clean_id(end_user)
         changed = {name: value for name, value in given.items() if getattr(row, name) != value}
+        if row.review == "kept" and changed.keys() - {"end_user"}:  # nobody has reviewed the new feedback
+            changed["review"] = None
         if changed:
             connection.execute(update(exchanges).where(of_id).values(**changed, updated=time.time()))
     return bool(changed)

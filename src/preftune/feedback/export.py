@@ -34,7 +34,9 @@ from preftune.feedback.database import open_existing_database, snapshot_database
 from preftune.feedback.exchange_records import THUMBS_KEY, build_exchange_records
 from preftune.feedback.exchanges import Exchange, list_exchanges_with_feedback
 from preftune.feedback.kinds import format_span, iter_pairwise_outcomes, split_steps
+from preftune.feedback.masking import load_team_values, mask_exchange
 from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX, Item
+from preftune.feedback.personal_data import mask_text
 from preftune.feedback.schema import tasks
 from preftune.home import cache_home
 from preftune.language import t
@@ -64,14 +66,18 @@ def build_training_records(
     aggregate: Aggregate = "soft",
     own_answers: bool = False,
     newest_guideline: bool = False,
+    without_chats: bool = False,
 ) -> tuple[list[Example], Counter[str]]:
     """Return the training records of a project or of one task, and the number of unused annotations by reason.
 
     Votes from before/after comparisons of a model trained here are excluded unless `own_answers` is set or `task` names
     them: the next model would learn its predecessor's mistakes. With `newest_guideline`, votes made under an older
-    guideline are excluded too. Without `task`, the end users' feedback on logged exchanges is included.
+    guideline are excluded too. Without `task`, the end users' feedback on logged exchanges is included, with its
+    personal data masked. `without_chats` leaves out everything that holds end users' text.
     """
     valid, unused = load_valid_annotations(engine, task)
+    if without_chats:
+        valid = [annotation for annotation in valid if not annotation.is_from_chat]
     kept = []
     filtered = Counter[str]()
     for annotation in valid:
@@ -82,7 +88,7 @@ def build_training_records(
         else:
             kept.append(annotation)
     examples, dropped = aggregate_annotations(kept, aggregate)
-    if task is None:
+    if task is None and not without_chats:
         from_users, ignored = build_exchange_records(engine)
         examples += from_users
         dropped += ignored
@@ -440,7 +446,7 @@ def serialize_records(records: Sequence[Example], to: str = "preftune") -> bytes
 def write_records(engine: Engine, file: str, *more: str) -> int:
     """Write a project's training records and return their number. No file is written if there are none.
 
-    `more` names any of `EXPORT_OPTIONS`.
+    `more` names any of `EXPORT_OPTIONS`, or `without_chats`.
     """
     records, _ = build_training_records(snapshot_database(engine), None, "soft", **{word: True for word in more})
     if records:
@@ -449,19 +455,24 @@ def write_records(engine: Engine, file: str, *more: str) -> int:
     return len(records)
 
 
-def write_annotation_table(engine: Engine, file: str, task: str = "", newest_guideline: bool = False) -> int:
+def write_annotation_table(
+    engine: Engine, file: str, task: str = "", newest_guideline: bool = False, without_chats: bool = False
+) -> int:
     """Write the annotations that count to a CSV or Excel file, and return their number.
 
     `task` is a task name (default: all tasks). With `newest_guideline`, only annotations made under the current
-    guideline are written. Text is escaped so that no spreadsheet program evaluates it as a formula.
+    guideline are written. `without_chats` is as in `build_training_records`. Text is escaped so that no spreadsheet
+    program evaluates it as a formula.
     """
     valid, _ = load_valid_annotations(snapshot_database(engine), task or None)
     if newest_guideline:
         valid = [annotation for annotation in valid if not annotation.is_outdated]
+    if without_chats:
+        valid = [annotation for annotation in valid if not annotation.is_from_chat]
     label_rows = [_annotation_columns(annotation) for annotation in valid]
     item_rows = [_item_columns(annotation) for annotation in valid]
     rows = [labels | item for labels, item in zip(label_rows, item_rows, strict=True)]
-    user_rows = [] if task else list(map(_exchange_columns, list_exchanges_with_feedback(engine)))
+    user_rows = [] if task or without_chats else _load_exchange_rows(engine)
     rows += user_rows
     all_names = dict.fromkeys(
         [*LEADING_COLUMNS, *(name for row in (*label_rows, *item_rows, *user_rows) for name in row)]
@@ -479,6 +490,19 @@ def write_annotation_table(engine: Engine, file: str, task: str = "", newest_gui
         table.writerow(names)
         table.writerows([escape_csv_cell(row.get(name)) for name in names] for row in rows)
     return len(rows)
+
+
+def write_table_without_chats(engine: Engine, file: str, task: str = "") -> int:
+    """Run `write_annotation_table` without end users' text. A worker process takes only text arguments."""
+    return write_annotation_table(engine, file, task, without_chats=True)
+
+
+def _load_exchange_rows(engine: Engine) -> list[dict[str, Any]]:
+    with engine.connect() as connection:
+        team_values = load_team_values(connection)
+    return [
+        _exchange_columns(mask_exchange(exchange, team_values)) for exchange in list_exchanges_with_feedback(engine)
+    ]
 
 
 def _annotation_columns(annotation: Annotation) -> dict[str, Any]:
@@ -500,7 +524,7 @@ def _exchange_columns(exchange: Exchange) -> dict[str, Any]:
     item = Item(exchange.messages, [(exchange.answer, exchange.model)])
     vote = Annotation("thumbs", item, exchange.end_user or "", {})
     return {
-        "annotator": exchange.end_user,
+        "annotator": exchange.end_user and mask_text(exchange.end_user),
         "time": _format_time(exchange.created),
         "task": exchange.source,
         "comment": exchange.comment,

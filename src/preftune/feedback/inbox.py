@@ -10,8 +10,11 @@ from typing import Any, Literal
 from sqlalchemy import ColumnElement, Connection, Engine, and_, func, or_, select, update
 
 from preftune.errors import UserError
+from preftune.feedback.chat_items import EXCHANGE_KEY
+from preftune.feedback.chat_items import INBOX_TASK as INBOX_TASK
 from preftune.feedback.database import locked_transaction, log_event
 from preftune.feedback.exchanges import Exchange, clean_text, row_to_exchange
+from preftune.feedback.masking import load_team_values, mask_item
 from preftune.feedback.new_items import NO_ANSWER, Item, hash_item, insert_items, insert_task
 from preftune.feedback.schema import exchanges, items
 from preftune.feedback.tasks import BATCH_KEY, log_added_batch
@@ -19,8 +22,6 @@ from preftune.feedback.tasks import BATCH_KEY, log_added_batch
 InboxView = Literal["open", "down", "unanswered", "suggested", "corrected", "sent", "discarded", "all"]
 """`open` is everything that awaits review; the next three are parts of it. `all` is the whole log."""
 PAGE_SIZE = 50
-INBOX_TASK = "Improve answers from the chat"
-"""The name of the task to which exchanges are sent."""
 
 _UNREVIEWED = exchanges.c.review.is_(None)
 _IS_DOWN = exchanges.c.rating == -1
@@ -96,20 +97,35 @@ def reopen_exchanges(engine: Engine, ids: Collection[int], by: int | None) -> in
 
 
 def send_to_annotators(engine: Engine, ids: Collection[int], by: int | None) -> tuple[int, int]:
-    """Add exchanges to an `edit` task, in which annotators improve each answer. Return the task's id and the count."""
+    """Add exchanges to an `edit` task, in which annotators improve each answer. Return the task's id and the count.
+
+    Annotators get them with their personal data masked.
+    """
     batch_key = secrets.token_hex(6)
     with locked_transaction(engine) as connection:
         task, _ = insert_task(connection, INBOX_TASK, "edit", 1, {}, "")
         rows = connection.execute(select(exchanges).where(exchanges.c.id.in_(ids)).order_by(exchanges.c.id)).all()
-        new_items = [Item(row.messages, [(row.answer or NO_ANSWER, row.model)], {BATCH_KEY: batch_key}) for row in rows]
+        team_values = load_team_values(connection)
+        new_items = []
+        for row in rows:
+            meta = {BATCH_KEY: batch_key, EXCHANGE_KEY: row.id}
+            new_items.append(mask_item(Item(row.messages, [(row.answer or NO_ANSWER, row.model)], meta), team_values))
         new, _ = insert_items(connection, task, new_items)
         log_added_batch(connection, task, batch_key, new, "Inbox", by)
         for row, item in zip(rows, new_items, strict=True):
             item_id = connection.scalar(
                 select(items.c.id).where(items.c.task == task, items.c.digest == hash_item(item))
             )
+            if row.item not in (None, item_id):
+                _mark_as_copy(connection, row.item, row.id)
             _set_review(connection, [row.id], review="sent", reviewed_answer=None, item=item_id)
     return task, len(rows)
+
+
+def _mark_as_copy(connection: Connection, item: int, exchange: int) -> None:
+    """Note the origin of an item that its exchange stops referring to, so that it is still erased with it."""
+    meta = connection.scalars(select(items.c.meta).where(items.c.id == item)).one()
+    connection.execute(update(items).where(items.c.id == item).values(meta={**meta, EXCHANGE_KEY: exchange}))
 
 
 def _set_review(connection: Connection, ids: Collection[int], **values: Any) -> int:

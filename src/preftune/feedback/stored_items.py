@@ -22,6 +22,7 @@ from preftune.feedback.annotation_rows import (
     build_search_condition,
     load_valid_annotations,
 )
+from preftune.feedback.chat_items import IS_CHAT_ITEM
 from preftune.feedback.database import locked_transaction, log_event, snapshot_database
 from preftune.feedback.kinds import iter_pairwise_outcomes
 from preftune.feedback.new_items import ITEM_DELETED_EVENT, ITEM_RESTORED_EVENT
@@ -84,10 +85,12 @@ def search_items(
     disputed: Collection[int] = (),
     page: int = 1,
     only: Collection[int] | None = None,
+    without_chats: bool = False,
 ) -> tuple[int, list[ItemSummary]]:
     """Return the number of items that match the filters, and one page of them.
 
-    `disputed` lists the items in that state. `only` restricts the search to these items.
+    `disputed` lists the items in that state. `only` restricts the search to these items, and `without_chats` to those
+    without end users' text.
     """
     of_item = exists().where(assignments.c.item == items.c.id)
     states: dict[str, list[ColumnElement[bool]]] = {
@@ -106,6 +109,8 @@ def search_items(
     if state == "reported":
         conditions.append(items.c.id.in_(find_reported_items(engine)))
     conditions += states.get(state, [])
+    if without_chats:
+        conditions.append(~IS_CHAT_ITEM)
     if only is not None:
         conditions.append(items.c.id.in_(only))
     if task is not None:

@@ -31,6 +31,7 @@ from preftune.feedback.annotation_rows import (
     UNDO_PREFIX,
     VERDICT,
 )
+from preftune.feedback.chat_items import EXCHANGE_KEY, INBOX_TASK, load_user_feedback
 from preftune.feedback.database import locked_transaction, log_event
 from preftune.feedback.guidelines import get_current_guideline
 from preftune.feedback.kinds import KINDS, Form, ShownItem, compares_identical_responses
@@ -89,6 +90,9 @@ class AssignedItem:
     """Which responses were truncated at the generation length limit."""
     skipped: bool = False
     """Whether the annotator skipped it before. A skipped gold item comes back."""
+    user_comment: str = ""
+    user_suggestion: str = ""
+    """What the end user said about the answer, and the answer that they suggested, for an item from the inbox."""
 
 
 def add_live_item(engine: Engine, person: int, secret: bytes, item: Item) -> int:
@@ -224,12 +228,16 @@ def choose_display_order(connection: Connection, item: int, person: int, secret:
 
 def load_assigned_item(connection: Connection, assignment: int) -> AssignedItem:
     """Load an assignment as its annotator sees it."""
-    query = select(assignments, items.c.prompt, items.c.task, items.c.meta, tasks.c.kind, tasks.c.options)
+    query = select(assignments, items.c.prompt, items.c.task, items.c.meta, tasks.c.kind, tasks.c.options, tasks.c.name)
     row = connection.execute(query.select_from(ASSIGNMENT_JOIN).where(assignments.c.id == assignment)).one()
     texts = _load_response_texts(connection, row.item)
     shown = row.shown or range(len(texts))  # imported annotations have no display order
     guideline = get_current_guideline(connection, row.task)
     value, comment = _load_latest_annotation(connection, assignment)
+    user_comment = user_suggestion = ""
+    # In a blind comparison, the user's comment would be about neither answer.
+    if row.kind == "edit" and (EXCHANGE_KEY in row.meta or row.name == INBOX_TASK):
+        user_comment, user_suggestion = load_user_feedback(connection, row.item, row.meta.get(EXCHANGE_KEY))
     return AssignedItem(
         assignment=assignment,
         task=row.task,
@@ -245,6 +253,8 @@ def load_assigned_item(connection: Connection, assignment: int) -> AssignedItem:
         comment=comment,
         cut=tuple(number in row.meta.get("cut", ()) for number in shown),
         skipped=row.reason not in (None, POSTPONED),
+        user_comment=user_comment,
+        user_suggestion=user_suggestion,
     )
 
 

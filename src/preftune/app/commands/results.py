@@ -218,6 +218,7 @@ def export(
     require_packages(*packages)
     from preftune.data import formats
     from preftune.feedback import images
+    from preftune.feedback.copies import remember_export
     from preftune.feedback.database import open_existing_database, snapshot_database
     from preftune.feedback.export import build_training_records, parse_aggregation, write_annotation_table
 
@@ -229,6 +230,7 @@ def export(
                 t("A table has every judgement as it is: --aggregate, --to and --own-answers change nothing in it.")
             )
         count = write_annotation_table(engine, str(output), task or "", newest_guideline)
+        remember_export(engine, output)
         print_result(plural("{n} judgement in {output}", "{n} judgements in {output}", count, output))
         return
     records, unused = build_training_records(
@@ -239,6 +241,7 @@ def export(
             "there is nothing to export yet", where=project, fix="Judge some questions first: preftune app."
         )
     written = formats.write(records, output, to)
+    remember_export(engine, output)
     images.export_images(engine, records, output.parent)
     print_result(plural("{n} record in {output}", "{n} records in {output}", len(records), output))
     for line in (*written.losses(), *written.notices):
@@ -255,10 +258,13 @@ def backup(
 ) -> None:
     """Back up the whole project to a file, even while it is in use. To restore it, open it: preftune app FILE."""
     require_packages("sqlalchemy")
+    from preftune.feedback.copies import BACKUP_EVENT, remember_export
     from preftune.feedback.database import open_existing_database
     from preftune.feedback.documents import back_up_project
 
-    documents = back_up_project(open_existing_database(project), output)
+    engine = open_existing_database(project)
+    documents = back_up_project(engine, output)
+    remember_export(engine, output, BACKUP_EVENT)
     print_result(t("The project is in {output}. To open it: preftune app {output}", output))
     if documents:
         print_result(t("Its documents are in {folder}: keep both together.", documents))
