@@ -167,7 +167,7 @@ def test_the_page_says_what_there_is_and_refuses_mistakes(
     assert "22 compared questions" in admin.get("/train", params={"own_answers": "yes"}).text
     form = {"method": "dpo", "model": "smollm2", "title": "Mine"}
     for lines, told in (
-        ("lr=much", "must be a number"), ("learning rate", "no setting"), ("output=/tmp/x", "set by this page"),
+        ("lr=much", "must be auto or a number"), ("learning rate", "no setting"), ("output=/tmp/x", "set by this page"),
         ("data.path=x", "<code>data.path</code> is set by"), ("use=ppo", "does not learn from votes"), ("use=nothing", "no method"),
     ):  # fmt: skip
         answer = admin.post("/train", data={**form, "lines": lines})

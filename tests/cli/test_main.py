@@ -205,7 +205,7 @@ def test_ctrl_c_is_130(fake: Any) -> None:
         (["train", "--lr", "3"], "the method is missing. Give one (`preftune methods` lists them)."),
         (
             ["train", *WORDS, "--learning-rate", "fast"],
-            "override '--learning-rate=fast': `lr` must be a number, not the text 'fast'",
+            "override '--learning-rate=fast': `lr` must be auto or a number, not the text 'fast'",
         ),
         (["chat", "m", "seeed=1"], "No such option: --seeed. Did you mean --seed? See `preftune chat --help`."),
         (
@@ -214,7 +214,7 @@ def test_ctrl_c_is_130(fake: Any) -> None:
         ),
         (["report"], "Missing argument 'RUN...'. See `preftune report --help`."),
         (["train", "pair", "model=m"], "there is no method 'pair'. Did you mean pairs?"),
-        (["train", *WORDS, "lr=fast"], "override 'lr=fast': `lr` must be a number, not the text 'fast'"),
+        (["train", *WORDS, "lr=fast"], "override 'lr=fast': `lr` must be auto or a number, not the text 'fast'"),
         (["train", *WORDS, "bta=1"], "override 'bta=1': unknown key `bta`. Did you mean `method.beta`?"),
         (["check", "pairs", "gone.yaml"], "gone.yaml: there is no such file"),
     ],

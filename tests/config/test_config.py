@@ -67,7 +67,7 @@ def test_method_row_changes_defaults_and_options(load: Any) -> None:
     config = load(GOOD)
     assert (config.lr, config.use, config.method) == (5e-7, "dpo", Options())
     assert RunConfig.model_fields["lr"].default != 5e-7
-    assert Run.model_fields["lr"].description == "Peak learning rate. With `lora` the default is 5e-06."
+    assert Run.model_fields["lr"].description.endswith("With `lora` the default is 5e-06.")
 
 
 @pytest.mark.parametrize(
@@ -176,7 +176,7 @@ def test_a_word_like_no_key_gets_no_proposal(refusal: Any) -> None:
         (GOOD + "seed: '3'\n", "c.yaml:4:7: `seed` must be a whole number, not the text '3'"),
         (GOOD + "seed: 1.0\n", "c.yaml:4:7: `seed` must be a whole number, not 1.0"),
         (GOOD + "seed: true\n", "c.yaml:4:7: `seed` must be a whole number, not true"),
-        (GOOD + "lr: [1]\n", "c.yaml:4:5: `lr` must be a number, not a list"),
+        (GOOD + "lr: [1]\n", "c.yaml:4:5: `lr` must be auto or a number, not a list"),
         (GOOD + "gradient_checkpointing: 1\n", "c.yaml:4:25: `gradient_checkpointing` must be true or false, not 1"),
         (GOOD + "max_steps: few\n", "c.yaml:4:12: `max_steps` must be a whole number or null, not the text 'few'"),
         (GOOD + "precision: fp16\n", "c.yaml:4:12: `precision` must be one of auto, fp32, bf16, not the text 'fp16'"),
@@ -231,9 +231,9 @@ def test_the_place_and_the_reason(refusal: Any, text: str, start: str) -> None:
         (["lr"], "override 'lr': not a setting. Write key=value, for instance lr=1e-5 or data.limit=100."),
         (["=1"], "override '=1': not a setting."),
         (["lr=1", "lr=2"], "override 'lr=2': `lr` is given twice, first as 'lr=1'"),
-        (["lr=x"], "override 'lr=x': `lr` must be a number, not the text 'x'"),
+        (["lr=x"], "override 'lr=x': `lr` must be auto or a number, not the text 'x'"),
         (["lr=@"], "override 'lr=@': not valid YAML"),
-        (["lr.x=1"], "override 'lr.x=1': `lr` must be a number, not a mapping"),
+        (["lr.x=1"], "override 'lr.x=1': `lr` must be auto or a number, not a mapping"),
         (["data=3"], "override 'data=3': `data` must be text or a list or a mapping of `key: value`, not 3"),
         (["model="], "override 'model=': `model` must be text, not nothing (null)"),
         (["method.beta=-1"], "override 'method.beta=-1': `method.beta` must be above 0, not -1"),

@@ -51,7 +51,8 @@ def next_round(
         ),
     ] = None,
     settings: Annotated[
-        list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="A training setting. Can be repeated.")
+        list[str] | None,
+        typer.Option("--set", metavar="KEY=VALUE", help="A training setting, such as lr=auto. Can be repeated."),
     ] = None,
     temperature: Annotated[
         float | None, typer.Option(min=0, help="Temperature of the compared answers. Default: as in users' requests.")
