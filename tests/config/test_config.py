@@ -17,7 +17,7 @@ from preftune.config import file as configfile
 from preftune.config import schema as configschema
 from preftune.config.file import Section
 from preftune.config.judge import EndpointConfig
-from preftune.config.online import AlarmConfig
+from preftune.config.online import AlarmConfig, OnlineConfig
 from preftune.config.run import DataConfig, LoraConfig, RunConfig, make_run_config_class
 from preftune.errors import UserError
 from preftune.methods import find_method
@@ -515,7 +515,8 @@ def test_old_names_are_shown_nowhere_and_lead_to_settings_that_exist() -> None:
         and not known.keys() & compat.RENAMED_SETTINGS.keys()
     )
     for base, settings in compat.LEGACY_VALUES.items():
-        kind = {kind.__name__: kind for kind in (RunConfig, AlarmConfig, DataConfig, LoraConfig, EndpointConfig)}[base]
+        kinds = (RunConfig, OnlineConfig, AlarmConfig, DataConfig, LoraConfig, EndpointConfig)
+        kind = {kind.__name__: kind for kind in kinds}[base]
         assert settings.keys() <= kind.model_fields.keys()
 
 

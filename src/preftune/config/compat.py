@@ -41,6 +41,7 @@ LEGACY_VALUES: dict[str, dict[str, Any]] = {
         "response_format": "verbatim",
         "router_aux_loss_coef": 0.0,
     },
+    "OnlineConfig": {"skip_zero_gradients": False, "metric_sample": 1.0},
     "LoraConfig": {"trainable_tokens": [], "combine": False},
     "AlarmConfig": {"refusals": None, "degeneration": None},
     "DataConfig": {"template": "none"},

@@ -200,7 +200,23 @@ class OnlineConfig(SamplingRunConfig):
         True,
         description=(
             "Measure KL and perplexity under the reference model even if the loss doesn't use it. Costs a forward "
-            "pass per rollout and, without LoRA, the memory of a second model."
+            "pass over `metric_sample` and, without LoRA, the memory of a second model."
+        ),
+    )
+    skip_zero_gradients: bool = Field(
+        True,
+        description=(
+            "Leave responses whose gradient is exactly zero out of the forward and backward pass. The gradient stays "
+            "the same."
+        ),
+    )
+    metric_sample: float = Field(
+        0.125,
+        gt=0,
+        le=1,
+        description=(
+            "Fraction of the responses from which a metric is estimated if it would need a forward pass of its own; "
+            "1 = exact metrics."
         ),
     )
     alarms: AlarmConfig | None = Field(

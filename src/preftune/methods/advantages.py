@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from preftune import losses
 
@@ -68,6 +68,13 @@ class RolloutTensors:
 
 AdvantageFunction: TypeAlias = "Callable[[RolloutTensors, Any, float], tuple[Tensor, Tensor | None]]"
 """Rollout, settings and KL coefficient -> [R, T] advantages, and [R, T] returns if there is a critic."""
+Function = TypeVar("Function", bound=Callable[..., Any])
+
+
+def standard_advantages(function: Function) -> Function:
+    """Mark an advantage function that reads log-probabilities only for a KL penalty in the reward."""
+    function.is_standard = True  # type: ignore[attr-defined]
+    return function
 
 
 def token_rewards(rollout: RolloutTensors, kl: float, scores: Tensor | None = None) -> Tensor:
@@ -85,6 +92,7 @@ def token_rewards(rollout: RolloutTensors, kl: float, scores: Tensor | None = No
     return losses.token_rewards.shaped(rewards, rollout.old_logprobs, rollout.reference_logprobs, rollout.mask, kl)
 
 
+@standard_advantages
 def compute_ppo_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute PPO's GAE or k-step advantages, whitened, and the returns, which are not whitened."""
     assert rollout.values is not None
@@ -100,12 +108,14 @@ def compute_ppo_advantages(rollout: RolloutTensors, settings: Any, kl: float) ->
     return _whiten_if_enabled(advantages, rollout, settings), returns
 
 
+@standard_advantages
 def compute_reinforce_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute REINFORCE's advantages: the sum of all rewards from each token onwards."""
     returns = losses.advantages.reward_to_go(token_rewards(rollout, kl), rollout.mask, settings.gamma)
     return _whiten_if_enabled(returns, rollout, settings), None
 
 
+@standard_advantages
 def compute_group_baseline_advantages(
     rollout: RolloutTensors, settings: Any, kl: float
 ) -> tuple[Tensor, Tensor | None]:
@@ -116,6 +126,7 @@ def compute_group_baseline_advantages(
     return losses.advantages.whiten(returns, rollout.loss_mask), None
 
 
+@standard_advantages
 def compute_grpo_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute GRPO's advantages: the score relative to its group, on every token.
 
@@ -132,12 +143,14 @@ def compute_grpo_advantages(rollout: RolloutTensors, settings: Any, kl: float) -
     return rollout.of_scored(advantages.view(prompts * count, -1)), None
 
 
+@standard_advantages
 def compute_rloo_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute RLOO's advantages: the response's reward minus the mean reward of the group's other responses."""
     rewards = token_rewards(rollout, kl).sum(1).view(rollout.scores.shape)
     return rollout.per_token(losses.advantages.leave_one_out(rewards, rollout.scored)), None
 
 
+@standard_advantages
 def compute_remax_advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, Tensor | None]:
     """Compute ReMax's advantages: the response's reward minus the greedy response's score; 0 if that is unscored."""
     assert rollout.greedy_scores is not None

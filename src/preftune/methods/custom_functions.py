@@ -11,7 +11,7 @@ from pydantic import Field, create_model
 
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.methods.advantages import RolloutTensors, token_rewards
+from preftune.methods.advantages import RolloutTensors, standard_advantages, token_rewards
 from preftune.methods.method import Method
 from preftune.runs.custom_code import load_custom_object, select_accepted_settings
 
@@ -49,6 +49,7 @@ def with_custom_advantages(method: Method, word: str) -> Method:
             t("{title} takes its advantages from a critic", t(method.title)), where=word, fix="Take grpo or reinforce."
         )
 
+    @standard_advantages
     def advantages(rollout: RolloutTensors, settings: Any, kl: float) -> tuple[Tensor, None]:
         reward_kl = kl if policy_gradient.kl_in_reward(settings) else 0.0
         rewards = token_rewards(rollout, reward_kl).sum(1).view(rollout.scores.shape)

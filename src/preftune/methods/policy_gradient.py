@@ -18,7 +18,7 @@ import numpy as np
 from preftune import losses
 from preftune.data.packing.reduction import Reduction, StepTotals, by_response, by_token
 from preftune.data.packing.tokenized_record import TokenizedRecord
-from preftune.methods.advantages import AdvantageFunction
+from preftune.methods.advantages import AdvantageFunction, Function
 from preftune.methods.record_loss import Outputs, RecordLoss, always
 
 if TYPE_CHECKING:
@@ -29,6 +29,11 @@ if TYPE_CHECKING:
 
 TokenLoss: TypeAlias = "Callable[[Tensor, Outputs, Batch, Any], tuple[Tensor, Tensor]]"
 """[M] log-ratio of policy and old policy, outputs, batch and settings -> [M] losses, and [M] which were clipped."""
+
+METRIC_WEIGHTS = "metric_weights"
+"""In `token_values`, if the policy reads only a sample of some responses: how many tokens each token represents."""
+REFERENCE_WEIGHTS = "reference_weights"
+"""The same for the reference model's log-probabilities; 0 where they were not computed."""
 
 UNLIKELY_TOKEN_LOGPROB = math.log(0.01)
 """The teacher would not have written a token below 1% probability, so its later predictions are unreliable."""
@@ -51,6 +56,28 @@ class PolicyGradient:
     kl_in_reward: Callable[[Any], bool] = always
     """Whether the KL term is in the reward, given the settings; else it is in the loss."""
 
+    @property
+    def may_read_reference(self) -> bool:
+        """Whether custom code gets the reference's log-probabilities. Built-in methods need them only for KL terms."""
+        modules = (getattr(function, "__module__", "") for function in (self.advantages, self.token_loss))
+        return not all(module.startswith("preftune.") for module in modules)
+
+    @property
+    def has_standard_advantages(self) -> bool:
+        """Whether the advantages are known to read log-probabilities only for a KL penalty in the reward."""
+        return getattr(self.advantages, "is_standard", False)
+
+    @property
+    def is_sum_over_responses(self) -> bool:
+        """Whether a response's loss is known not to depend on the other responses of its batch."""
+        return getattr(self.token_loss, "is_standard", False)
+
+    def has_only_advantages(self, settings: Any) -> bool:
+        """Return whether a response without advantages has no gradient: no KL, entropy or value term applies to it."""
+        has_kl_term = settings.kl > 0 and getattr(settings, "kl_loss", "reward") != "reward"
+        has_penalty = getattr(settings, "objective", "clip") == "penalty"
+        return self.is_sum_over_responses and not (self.critic or settings.entropy or has_kl_term or has_penalty)
+
     def loss(self, settings: Any, max_new_tokens: int) -> RecordLoss:
         """Return the loss on the records of a rollout."""
         reductions = {
@@ -61,6 +88,12 @@ class PolicyGradient:
         }
         reduction = reductions[getattr(settings, "loss_average", None)]
         return RecordLoss(function=partial(policy_loss, self.token_loss), reduction=reduction)
+
+
+def standard_token_loss(function: Function) -> Function:
+    """Mark a token loss that reads one response at a time and, but for PPO's penalty, is 0 where advantages are."""
+    function.is_standard = True  # type: ignore[attr-defined]
+    return function
 
 
 def make_fixed_length_reduction(budget: int) -> Reduction:
@@ -80,7 +113,7 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
     assert out.token_logprobs is not None and out.entropy is not None and out.coefficients is not None
     logprobs = out.token_logprobs
     rollout = batch.token_values
-    counts = batch.token_weight > 0
+    counts = (batch.token_weight > 0) * rollout.get(METRIC_WEIGHTS, 1.0)
     first_step = "old_logprobs" not in rollout  # then the policy is still the one that sampled
     old_logprobs = logprobs.detach() if first_step else rollout["old_logprobs"]
     log_ratio = logprobs - old_logprobs
@@ -108,8 +141,10 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
         metrics["importance"] = mean_over(importance, counts)
     if "reference_logprobs" in rollout:
         reference = rollout["reference_logprobs"]
-        metrics["kl"] = mean_over(logprobs - reference, counts)
-        if first_step:
+        is_sampled = REFERENCE_WEIGHTS in rollout
+        reference_counts = (batch.token_weight > 0) * rollout[REFERENCE_WEIGHTS] if is_sampled else counts
+        metrics["kl"] = mean_over(logprobs - reference, reference_counts)
+        if first_step and not is_sampled:
             metrics |= _kl_per_response(logprobs.detach() - reference, counts, batch)
         estimator: Any = getattr(settings, "kl_loss", "reward")
         if estimator != "reward" and settings.kl > 0:
@@ -140,6 +175,7 @@ def _kl_per_response(log_ratio: Tensor, counts: Tensor, batch: Batch) -> Metrics
     }
 
 
+@standard_token_loss
 def clip(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the per-token PPO-clip loss, and which tokens were clipped."""
     return losses.policy_gradient.clipped(
@@ -147,6 +183,7 @@ def clip(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[
     )
 
 
+@standard_token_loss
 def ppo_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the PPO-clip loss, or PPO's loss with a KL penalty, as `settings.objective` selects."""
     if settings.objective == "clip":
@@ -161,6 +198,7 @@ def ppo_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any)
 def make_sequence_clip_loss(mean: bool) -> TokenLoss:
     """Return PPO-clip with sequence-level ratios: from the mean log-ratio of the tokens (GSPO), or the sum (RLOO)."""
 
+    @standard_token_loss
     def token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
         log_ratio = losses.policy_gradient.sequence_log_ratio(log_ratio, batch.response, batch.present.numel(), mean)
         return clip(log_ratio, out, batch, settings)
@@ -168,6 +206,7 @@ def make_sequence_clip_loss(mean: bool) -> TokenLoss:
     return token_loss
 
 
+@standard_token_loss
 def cispo_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the CISPO loss: REINFORCE with a clipped importance weight."""
     assert out.token_logprobs is not None
@@ -177,6 +216,7 @@ def cispo_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: An
     )
 
 
+@standard_token_loss
 def reinforce_token_loss(log_ratio: Tensor, out: Outputs, batch: Batch, settings: Any) -> tuple[Tensor, Tensor]:
     """Compute the REINFORCE loss, which clips no token."""
     assert out.token_logprobs is not None

@@ -19,10 +19,15 @@ from preftune.methods import Outputs
 from preftune.models.comparison import Predictions, TopTokens, compare_with_teacher
 from preftune.models.policy import LanguageModel, RewardModel, token_logprobs_and_entropy
 from preftune.models.scoring import Scoring
-from preftune.training.learner import Interrupted, Learner, move_outputs
+from preftune.training.learner import Interrupted, Learner, StepResult, move_outputs
 from preftune.training.online.rollout import split_by_lengths
+from preftune.training.online.selection import HAS_GRADIENT, add_response_values, get_stored_weights, split_step
 
 TrainedPart = Literal["all", "critic"]
+RESPONSE_INDEX = "response_index"
+"""In `token_values` while a step's log-probabilities are collected: the index of the token's response in the step."""
+LOSS_METRICS = ("policy_loss", "router_aux_loss")
+"""Metrics that are sums over the trained responses, not means that a sample of the others contributes to."""
 
 
 @dataclass(frozen=True)
@@ -126,6 +131,7 @@ class OnlineLearner(Learner):
     """For distillation: returns the teacher's targets for a batch."""
     coefficients: dict[str, float] = field(default_factory=dict)
     trained: TrainedPart = field(default="all", init=False)
+    _collected: list[tuple[Tensor, Tensor]] = field(default_factory=list, init=False)
 
     @property
     def actor(self) -> ActorCritic:
@@ -150,14 +156,50 @@ class OnlineLearner(Learner):
         inputs = replace(batch.to(self.world.device), temperature=self.temperature)
         teacher = self.teaching(inputs) if self.teaching else None
         outputs = self.actor.outputs(inputs, self.trained, teacher)
+        if RESPONSE_INDEX in batch.token_values and not batch.idle:
+            assert outputs.token_logprobs is not None
+            self._collected.append((batch.token_values[RESPONSE_INDEX], outputs.token_logprobs.detach()))
         return replace(move_outputs(outputs, batch.input_ids.device), coefficients=self.coefficients)
+
+    def step_and_collect_logprobs(
+        self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]
+    ) -> tuple[StepResult, list[TokenizedRecord]]:
+        """Take the first step on a rollout. Also return the records with its forward pass as `old_logprobs`.
+
+        Responses that the step did not read keep their values.
+        """
+        size = len(records[0].responses)
+        numbered = []
+        for record in add_response_values(records, RESPONSE_INDEX, np.arange(len(records) * size).reshape(-1, size)):
+            token_values = {name: values for name, values in record.token_values.items() if name != "old_logprobs"}
+            numbered.append(replace(record, token_values=token_values))
+        self._collected = []
+        step = self.step(numbered, index, should_stop)
+        known = {i: values for part in self.world.gather(self._split_collected()) for i, values in part.items()}
+        completed = []
+        for g, record in enumerate(records):
+            old = tuple(known.get(g * size + n, values) for n, values in enumerate(record.token_values["old_logprobs"]))
+            completed.append(replace(record, token_values={**record.token_values, "old_logprobs": old}))
+        return step, completed
+
+    def _split_collected(self) -> dict[int, np.ndarray]:
+        """Return the log-probabilities that this process collected, by the index of their response."""
+        if not self._collected:
+            return {}
+        indices, logprobs = (torch.cat(parts).float().cpu().numpy() for parts in zip(*self._collected, strict=True))
+        starts = np.flatnonzero(np.diff(indices, prepend=-1))
+        per_response = np.split(logprobs.astype(np.float64), starts[1:])
+        return {int(indices[start]): values for start, values in zip(starts, per_response, strict=True)}
 
     def losses(
         self, records: Sequence[TokenizedRecord], index: int, should_stop: Callable[[], bool]
     ) -> Iterator[tuple[Tensor, Metrics]]:
         """Yield the losses on the rollout's records, then those on the pretraining text."""
         self.trained = "critic" if index < self.critic_warmup else "all"
-        yield from super().losses(records, index, should_stop)
+        if HAS_GRADIENT in records[0].token_values:
+            yield from self._compute_selected_losses(records, should_stop)
+        else:
+            yield from super().losses(records, index, should_stop)
         if self.pretraining is None or self.trained == "critic":
             return
         for batch in self._batches(self.pretraining.of(index), by_token):
@@ -166,6 +208,23 @@ class OnlineLearner(Learner):
             weight = batch.token_weight * (not batch.idle)
             nll = -(weight * self.actor(batch.to(self.world.device)).to(weight.device)).sum()
             yield self.pretraining.weight * nll, {"pretraining_nll": (nll.detach(), weight.sum())}
+
+    def _compute_selected_losses(
+        self, records: Sequence[TokenizedRecord], should_stop: Callable[[], bool]
+    ) -> Iterator[tuple[Tensor, Metrics]]:
+        """Yield the metrics of the sample of skipped responses, then the losses of the responses with a gradient."""
+        trained, sampled = split_step(records, self.record_loss.reduction)
+        for batch in self._batches(sampled, get_stored_weights):
+            if should_stop():
+                raise Interrupted
+            with torch.no_grad():
+                loss, metrics = self.loss(batch)
+            means = {name: ratio for name, ratio in metrics.items() if name not in LOSS_METRICS}
+            yield torch.zeros_like(loss, requires_grad=True), means
+        for batch in self._batches(trained, get_stored_weights):
+            if should_stop():
+                raise Interrupted
+            yield self.loss(batch)
 
     @torch.no_grad()
     def measured(

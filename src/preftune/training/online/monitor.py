@@ -19,8 +19,9 @@ from preftune.language import listed, t
 from preftune.losses.policy_gradient import explained_variance
 from preftune.methods.advantages import RolloutTensors
 from preftune.methods.online import OnlineSettings
+from preftune.methods.policy_gradient import METRIC_WEIGHTS, REFERENCE_WEIGHTS
 from preftune.runs.metrics import estimate_response_kl
-from preftune.training.online.rollout import get_generated_tokens, pad_token_values
+from preftune.training.online.rollout import build_token_mask, get_generated_tokens, pad_token_values
 
 Metrics = dict[str, float]
 WEAK_PENALTY_SHARE = 0.25
@@ -62,6 +63,33 @@ def compute_rollout_metrics(
     if returns is not None and tensors.values is not None:
         metrics["explained_variance"] = float(explained_variance(tensors.values, returns, tensors.loss_mask))
     return metrics
+
+
+def compute_reference_metrics(records: Sequence[TokenizedRecord]) -> Metrics:
+    """Compute the reference's perplexity from the responses that it read, and the KL once the policy read them too."""
+    known = records[0].token_values
+    if "reference_logprobs" not in known:
+        return {}
+    weights = _get_token_weights(records, REFERENCE_WEIGHTS)
+    reference = pad_token_values(records, "reference_logprobs").where(weights > 0, 0.0)
+    logprobs = pad_token_values(records, "old_logprobs").where(weights > 0, 0.0) if "old_logprobs" in known else None
+    if logprobs is None or logprobs.isnan().any():
+        metrics = compute_kl_metrics(reference, reference, weights, kl=False)
+    else:
+        metrics = compute_kl_metrics(logprobs, reference, weights)
+    return {name: value for name, value in metrics.items() if name != "policy_perplexity"}
+
+
+def compute_policy_perplexity(records: Sequence[TokenizedRecord]) -> Metrics:
+    """Compute the policy's perplexity from the old log-probabilities of the responses that it read."""
+    weights = _get_token_weights(records, METRIC_WEIGHTS)
+    return compute_kl_metrics(pad_token_values(records, "old_logprobs").where(weights > 0, 0.0), None, weights)
+
+
+def _get_token_weights(records: Sequence[TokenizedRecord], name: str) -> Tensor:
+    if name in records[0].token_values:
+        return pad_token_values(records, name)
+    return build_token_mask(records)
 
 
 def watches_behavior(config: OnlineConfig) -> bool:
@@ -178,9 +206,10 @@ def compute_kl_metrics(logprobs: Tensor, reference: Tensor | None, mask: Tensor,
     """Compute perplexities from [R, T] log-probabilities, and with `kl` the KL divergence from the reference.
 
     `kl_token` and `kl_response` are mean log ratios (the k1 estimator), which can be negative. The k3 estimator cannot.
+    For a sample of the responses, `mask` holds their weights.
     """
     count = mask.sum()
-    nonempty = mask.sum(1) > 0
+    responses = mask.amax(1).sum()
 
     def mean(values: Tensor) -> float:
         return float((values * mask).sum() / count)
@@ -190,12 +219,12 @@ def compute_kl_metrics(logprobs: Tensor, reference: Tensor | None, mask: Tensor,
         metrics["reference_perplexity"] = float(np.exp(-mean(reference)))
     if reference is None or not kl:
         return metrics
-    log_ratio = (logprobs - reference).clamp(-20, 20) * mask
-    k3 = ((-log_ratio).expm1() + log_ratio) * mask
+    log_ratio = (logprobs - reference).clamp(-20, 20)
+    k3 = (-log_ratio).expm1() + log_ratio
     return metrics | {
         "kl_token": mean(log_ratio),
-        "kl_response": float(log_ratio.sum(1)[nonempty].mean()),
-        "kl_response_k3": float(k3.sum(1)[nonempty].mean()),
+        "kl_response": float((log_ratio * mask).sum() / responses),
+        "kl_response_k3": float((k3 * mask).sum() / responses),
     }
 
 

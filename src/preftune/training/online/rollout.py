@@ -28,6 +28,8 @@ from preftune.training.environments.conversations import format_transcript
 from preftune.utils.durable import explain_io_errors, failpoint, write_atomically
 
 ROLLOUT_FILE = "rollout.safetensors"
+COMPLETED_FILE = "completed.safetensors"
+"""The rollout again, with the old log-probabilities that its first step computed, if further steps follow."""
 LEGACY_ROLLOUT_FILE = "experience.safetensors"
 """The file's name in release a55290e, which also used other keys."""
 EXAMPLES_FILE = "shown.json"
@@ -198,6 +200,17 @@ class RolloutFiles:
             failpoint("rollout.kept")
         shared: Rollout = self.world.share(rollout)
         return shared
+
+    def save_completed(self, number: int, rollout: Rollout) -> None:
+        """Save the rollout as its first step left it. A run that repeats that step still finds the original."""
+        if self.world.first:
+            rollout.save(self.folder(number) / COMPLETED_FILE)
+
+    def load_completed(self, number: int) -> Rollout | None:
+        """Load what `save_completed` saved, if anything."""
+        path = self.folder(number) / COMPLETED_FILE
+        rollout: Rollout | None = self.world.share(Rollout.load(path) if self.world.first and path.exists() else None)
+        return rollout
 
     def show(self, number: int, judged: Sequence[ScoredGroup], every: int | None) -> None:
         """Save example responses of one in `every` rollouts."""

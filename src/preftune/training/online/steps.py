@@ -20,7 +20,6 @@ import torch
 from torch import Tensor
 
 from preftune.config.online import OnlineConfig
-from preftune.data.packing.batch import Batch
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import get_prompt_images
 from preftune.data.packing.order import DataCursor
@@ -46,6 +45,7 @@ from preftune.training.online.continuous import ContinuousSampler
 from preftune.training.online.evaluate import evaluate_policy
 from preftune.training.online.judge import GreedyBaseline, JudgeSet, RolloutScorer, get_score_array
 from preftune.training.online.learner import OnlineLearner
+from preftune.training.online.logprobs import RolloutPasses, awaits_old_logprobs
 from preftune.training.online.phase import OnlineState, PromptOrder, RolloutCollector
 from preftune.training.online.rollout import Rollout, RolloutFiles, get_longest_turn_lengths, with_token_values
 from preftune.training.online.sampler import RolloutRequest, RolloutSampler
@@ -84,16 +84,13 @@ class OnlineSteps:
         with _judge_errors_interrupt():
             while done < self.total and self.phase.cursor.epoch < self.config.epochs:
                 self._delete_unneeded_rollouts()
-                rollout = self._with_images(self.files.load_or_make(self.phase.rollout, self.make_rollout))
+                rollout = self._with_images(self._load_or_make_rollout())
                 if self.phase.made == 0:
                     self._run_rollout_callbacks(rollout)
                 groups = self.order.step_groups(len(rollout.records), self.phase.rollout)
                 self._sample_next(rollout, len(groups))
                 for group in groups[self.phase.made :]:
-                    index = self.phase.began + self.phase.made
-                    step = self.learner.step(
-                        [rollout.records[i] for i in group], index, lambda: self.job.should_stop("step")
-                    )
+                    step = self._take_step(rollout, group, is_only=len(groups) == 1)
                     done = self._after_step(step, rollout, len(groups))
                     yield done, step
                     if self.phase.made == 0 or done >= self.total:  # the next rollout begins, or there is none
@@ -131,6 +128,8 @@ class OnlineSteps:
             compare_sampler = settings.old_logprobs != "rollout" and not self.sampler.sampling.changes_distribution
             metrics |= monitor.compute_rollout_metrics(records, tensors, returns, compare_sampler=compare_sampler)
             records = self._with_advantages(records, tensors, advantages, returns)
+            records, selection_metrics = self._select_responses(records)
+            metrics |= selection_metrics
         metas = [response.meta for example in examples for response in example.responses]
         metrics |= monitor.compute_conversation_metrics([meta[DIALOGUE] for meta in metas if DIALOGUE in meta])
         metrics |= self.extraction.observe(sampled)
@@ -229,54 +228,47 @@ class OnlineSteps:
         lengths = torch.tensor([get_longest_turn_lengths(samples_to_record((), responses)) for responses in samples])
         return torch.from_numpy(np.stack([get_score_array(example) for example in scored])), finished, lengths
 
-    def _with_logprobs(self, records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
-        """Add the old policy's and the reference's log-probabilities and the critic's values, where needed."""
-        learner = self.learner
-        settings = self.config.method
-        mode = settings.old_logprobs
-        reference = learner.reference if self.config.measures_reference else None
-        groups = self.order.step_groups(len(records), self.phase.rollout)
-        kl_in_reward = self.policy_gradient.kl_in_reward(settings) and self.phase.coefficients["kl"] > 0
-        # With truncated sampling, the sampler's log-probabilities are those of another distribution.
-        truncated = self.sampler.sampling.changes_distribution and reference is not None
-        recompute = mode == "recomputed" or (mode == "auto" and (len(groups) > 1 or kl_in_reward or truncated))
-        actor = learner.actor.eval()
-
-        def measure(batch: Batch) -> dict[str, Tensor]:
-            if recompute:
-                outputs = actor.outputs(batch)
-                values = {"old_logprobs": outputs.token_logprobs, "values": outputs.values}
-            else:
-                values = {"values": actor.values(batch)}
-            if reference is not None:
-                values["reference_logprobs"] = reference(batch)
-            return {name: numbers for name, numbers in values.items() if numbers is not None}
-
-        first_pass = groups[: -(-len(records) // self.config.prompts_per_step)]
-        known = learner.measured(
-            records, first_pass, measure, temperature=learner.temperature, should_stop=self.sampler.should_stop
+    def _plan_passes(self, prompts: int) -> RolloutPasses:
+        """Return the forward passes of the current rollout, which has this many prompts."""
+        return RolloutPasses(
+            self.config,
+            self.policy_gradient,
+            self.learner,
+            self.phase.rollout,
+            self.order.step_groups(prompts, self.phase.rollout),
+            self.sampler.sampling.changes_distribution,
+            self.job.callbacks.has_hook("after_rollout"),
+            self.sampler.should_stop,
         )
+
+    def _with_logprobs(self, records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
+        """Add the log-probabilities and the critic's values that the advantages read."""
+        known = self._plan_passes(len(records)).add_for_advantages(records)
         failpoint("rollout.known")
-        if mode != "rollout":
-            return known
-        return [
-            replace(
-                record, token_values={**record.token_values, "old_logprobs": record.token_values["sampler_logprobs"]}
-            )
-            for record in known
-        ]
+        return known
+
+    def _select_responses(self, records: Sequence[TokenizedRecord]) -> tuple[list[TokenizedRecord], dict[str, float]]:
+        """Choose the responses that the steps read, and add the log-probabilities that these still lack."""
+        passes = self._plan_passes(len(records))
+        selection = passes.select(records)
+        had_reference = "reference_logprobs" in records[0].token_values
+        records = selection.mark(passes.add_for_steps(records, selection))
+        metrics = selection.summarize()
+        if not had_reference:
+            metrics |= monitor.compute_reference_metrics(records)
+        drop = ["segment_rewards"]
+        settings = self.config.method
+        if settings.old_logprobs == "auto" and len(passes.groups) == 1 and not awaits_old_logprobs(records):
+            drop.append("old_logprobs")  # the step computes them itself
+        if self.sampler.sampling.changes_distribution and settings.importance_cap is None:
+            drop.append("sampler_logprobs")
+        return with_token_values(records, drop), metrics
 
     def _with_advantages(
         self, records: Sequence[TokenizedRecord], tensors: RolloutTensors, advantages: Tensor, returns: Tensor | None
     ) -> list[TokenizedRecord]:
-        """Add advantages, returns and weights to the records, and drop what no step reads."""
-        settings = self.config.method
-        drop = ["segment_rewards"]
-        if settings.old_logprobs == "auto" and self.order.count_steps(len(records)) == 1:
-            drop.append("old_logprobs")  # the step computes them itself
-        if self.sampler.sampling.changes_distribution and settings.importance_cap is None:
-            drop.append("sampler_logprobs")
-        records = with_token_values(records, drop, advantages=advantages, returns=returns)
+        """Add advantages, returns and weights to the records."""
+        records = with_token_values(records, advantages=advantages, returns=returns)
         scores = tensors.scores.numpy()
         weights = tensors.weights.numpy()
         return [replace(record, weights=weights[g], scores=scores[g], ratings={}) for g, record in enumerate(records)]
@@ -302,7 +294,29 @@ class OnlineSteps:
         )
         rollout.metrics.update(job.tell("after_rollout", moment))
 
-    # --- between steps ---
+    # --- steps, and between them ---
+
+    def _load_or_make_rollout(self) -> Rollout:
+        number = self.phase.rollout
+        completed = self.files.load_completed(number) if self.phase.made else None
+        return completed or self.files.load_or_make(number, self.make_rollout)
+
+    def _take_step(self, rollout: Rollout, group: Sequence[int], *, is_only: bool) -> StepResult:
+        """Train on these records of the rollout. The first step adds its old log-probabilities to it, in place."""
+        records = [rollout.records[i] for i in group]
+        index = self.phase.began + self.phase.made
+        should_stop = partial(self.job.should_stop, "step")
+        if self.phase.made or not awaits_old_logprobs(records):
+            return self.learner.step(records, index, should_stop)
+        step, completed = self.learner.step_and_collect_logprobs(records, index, should_stop)
+        for i, record in zip(group, completed, strict=True):
+            rollout.records[i] = record
+        rollout.metrics.update(monitor.compute_reference_metrics(rollout.records))
+        if self.sampler.sampling.changes_distribution:
+            rollout.metrics.update(monitor.compute_policy_perplexity(rollout.records))
+        if not is_only:
+            self.files.save_completed(self.phase.rollout, rollout)
+        return step
 
     def _sample_next(self, rollout: Rollout, steps: int) -> None:
         """If `asynchronous`, start sampling the next rollout with the weights from before this one's `steps`."""
@@ -360,7 +374,8 @@ class OnlineSteps:
         parts += describe_extraction_shares(metrics)
         if metrics.get("equal_scores"):
             parts.append(t("{share:.0%} of the prompts with the same score for all responses", metrics["equal_scores"]))
-        for line, name in (("gold {n:.3f}", "gold"), ("KL {n:.3f}", "kl_response")):
+        kl_line = "KL {n:.3f} (estimated from a sample)" if "metric_sample" in metrics else "KL {n:.3f}"
+        for line, name in (("gold {n:.3f}", "gold"), (kl_line, "kl_response")):
             if math.isfinite(metrics.get(name, math.nan)):
                 parts.append(t(line, metrics[name]))
         parts.append(t("{n:.0f} tokens", metrics["response_tokens"]))
