@@ -11,6 +11,7 @@ B), each in a separate process. The first step of each process is a warm-up and 
 of all forward and backward passes of Preftune's step divided by the measured matmul rate.
 
     python -m benchmarks.grpo
+    python -m benchmarks.grpo --reward binary --kl 0        a verifiable instruction, without a KL term
     python -m benchmarks.grpo --long-prompts                prompts of about 512 tokens
     python -m benchmarks.grpo --method ppo                  our side alone, or with --trl-ppo FOLDER
 """
@@ -75,9 +76,17 @@ def near(text: str) -> float:
     return 1 - abs(len(text.split()) - WORDS) / WORDS
 
 
-def rule(example: Example, response: Response) -> float:
-    """Wrap `near` as a Preftune rule."""
-    return near(response.text)
+def has_no_comma(text: str) -> float:
+    """Compute a 0/1 reward, like that of a verifiable instruction which the model seldom follows."""
+    return float("," not in text)
+
+
+REWARDS = {"length": near, "binary": has_no_comma}
+
+
+def rule(example: Example, response: Response, reward: str = "length") -> float:
+    """Wrap one of `REWARDS` as a Preftune rule."""
+    return REWARDS[reward](response.text)
 
 
 def conversations(path: Path, tokenizer: Any, count: int, long: bool) -> list[list[dict[str, str]]]:
@@ -103,12 +112,13 @@ def judge_of(folder: Path, tokenizer: Any) -> None:
 
 def ours(args: argparse.Namespace) -> dict[str, Any]:
     """Run the steps of `preftune train` one by one, with an engine that has no stop tokens."""
-    method, options = find_method(args.method), {"kl": 0.04, "missing_eos": "keep"}
+    method, options = find_method(args.method), {"kl": args.kl, "missing_eos": "keep"}
+    rule_judge = {"use": "benchmarks.grpo:rule", "options": {"reward": args.reward}}
     settings = {
         "model": str(args.folder / "model"),
         "data": str(args.folder / "prompts.jsonl"),
         "output": tempfile.mkdtemp(dir=args.folder),  # so as not to resume another side's run
-        "judge": str(args.folder / "reward") if method.policy_gradient.critic else "benchmarks.grpo:rule",
+        "judge": str(args.folder / "reward") if method.policy_gradient.critic else rule_judge,
         "precision": args.precision,
         "method": options,
         "alarms": None,
@@ -150,6 +160,7 @@ def measured(args: argparse.Namespace, rollouts: OnlineSteps) -> dict[str, Any]:
         "losses": [s.loss for s in done],
         "prompt_tokens": [s.tokens - responses for s in done],
         "scores": [s.metrics["score"] for s in done],
+        "equal_scores": [s.metrics.get("equal_scores", 0.0) for s in done],
     }
 
 
@@ -217,7 +228,7 @@ def trl(args: argparse.Namespace) -> dict[str, Any]:
     whole = args.prompts * args.responses
     arguments = GRPOConfig(
         output_dir=str(args.folder / "scratch"),
-        beta=0.04,
+        beta=args.kl,
         num_generations=args.responses,
         max_completion_length=args.tokens,
         per_device_train_batch_size=args.rows,
@@ -238,7 +249,7 @@ def trl(args: argparse.Namespace) -> dict[str, Any]:
     )
     trainer = Timed(
         model=str(args.folder / "model"),
-        reward_funcs=lambda completions, **_: [near(one[0]["content"]) for one in completions],
+        reward_funcs=lambda completions, **_: [REWARDS[args.reward](one[0]["content"]) for one in completions],
         args=arguments,
         train_dataset=datasets.Dataset.from_list([rows[i] for i in order]),
         processing_class=AutoTokenizer.from_pretrained(args.folder / "model"),
@@ -276,7 +287,7 @@ def sides_of(args: argparse.Namespace) -> dict[str, list[str]]:
     found = {PREFTUNE: ["--part", PREFTUNE, *ours_]}
     if args.method != "grpo" and not args.trl_ppo:
         return found
-    for setting in args.trl.split(","):
+    for setting in filter(None, args.trl.split(",")):
         rows, _, checkpointing = setting.partition("+")
         name = f"{TRL}, batches of {rows}" + (", gradient checkpointing" if checkpointing else "")
         words = ["--part", TRL, "--rows", rows, *(["--checkpointing"] if checkpointing else [])]
@@ -302,7 +313,16 @@ def measure(args: argparse.Namespace) -> dict[str, list[dict[str, Any]]]:
         for side, words, mimalloc in sides:
             side += SYSTEM if any(kinds) and not mimalloc else ""
             shared = ["--folder", str(args.folder), "--method", args.method, "--precision", args.precision]
-            for name in ("prompts", "responses", "tokens", "steps", "max_length", "tokens_per_microbatch"):
+            for name in (
+                "prompts",
+                "responses",
+                "tokens",
+                "steps",
+                "max_length",
+                "tokens_per_microbatch",
+                "kl",
+                "reward",
+            ):
                 shared += [f"--{name.replace('_', '-')}", str(getattr(args, name))]
             one = own_process("benchmarks.grpo", [*shared, *words], mimalloc=mimalloc)
             if not one:
@@ -322,23 +342,28 @@ def _in_phases(phases: dict[str, float]) -> str:
 
 
 def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, config: Any) -> None:
-    """Print median times by phase, peak memory, ratios to Preftune and its distance to the limit."""
+    """Print mean times by phase, peak memory, ratios to Preftune and its distance to the limit.
+
+    A median would hide that a step's time depends on how many of its groups have a gradient.
+    """
 
     def counted(runs: list[dict[str, Any]], key: str) -> list[Any]:
         return [value for run in runs for value in run[key][1:]]
 
-    whole = {side: statistics.median(counted(runs, "seconds")) for side, runs in results.items()}
+    whole = {side: statistics.mean(counted(runs, "seconds")) for side, runs in results.items()}
     memory = {side: max(run["peak_memory"] for run in runs) / 1e9 for side, runs in results.items()}
     parts = {
-        side: {p: statistics.median(one[p] for one in counted(runs, "phases")) for p in PHASES}
+        side: {p: statistics.mean(one[p] for one in counted(runs, "phases")) for p in PHASES}
         for side, runs in results.items()
     }
     prompt_tokens = statistics.mean(results[PREFTUNE][0]["prompt_tokens"][1:])
     print(
         f"\n{args.method}, {args.model}, {args.precision}, {args.prompts} prompts ({prompt_tokens:.0f} tokens "
-        f"together) x {args.responses} responses of {args.tokens} tokens, median of "
+        f"together) x {args.responses} responses of {args.tokens} tokens, mean of "
         f"{len(counted(results[PREFTUNE], 'seconds'))} steps"
     )
+    equal = statistics.mean(counted(results[PREFTUNE], "equal_scores"))
+    print(f"{args.reward} reward, KL coefficient {args.kl:g}: {equal:.0%} of our groups had equal scores")
     print(f"| side | step, s | {', s | '.join(PHASES)}, s | peak memory, GB | first score |")
     print("| --- |" + " --- |" * (len(PHASES) + 3))
     for side, runs in results.items():
@@ -362,6 +387,8 @@ def show(results: dict[str, list[dict[str, Any]]], args: argparse.Namespace, con
     if others:
         best = min(others, key=lambda side: whole[side])
         print(f"its fastest setting, {best}, takes {whole[best] / whole[PREFTUNE]:.2f}x our time")
+    if not args.kl:  # the limit counts a reference pass, and training on all responses
+        return
     work = operations(
         config,
         prompt_tokens,
@@ -390,6 +417,8 @@ def parse_args() -> argparse.Namespace:
     parser.add_argument("--prompts", type=int, default=4)
     parser.add_argument("--responses", type=int, default=8)
     parser.add_argument("--tokens", type=int, default=64, help="of every response")
+    parser.add_argument("--reward", default="length", choices=list(REWARDS), help="GRPO's rule; binary is 0 or 1")
+    parser.add_argument("--kl", type=float, default=0.04, help="KL coefficient")
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--steps", type=int, default=4, help="steps a process; the first is not counted")
     parser.add_argument("--precision", default="auto", choices=["auto", *DTYPES])
@@ -432,7 +461,7 @@ def main() -> None:
         else:
             hand_over(trl_ppo.side(args, NEVER))
         return
-    for setting in args.trl.split(","):
+    for setting in filter(None, args.trl.split(",")):
         if args.prompts * args.responses % int(setting.partition("+")[0]):
             raise SystemExit(
                 f"--trl {setting}: a step has {args.prompts * args.responses} responses, no multiple of that"

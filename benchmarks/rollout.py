@@ -7,6 +7,7 @@ process. The first pass of each process is a warm-up and is not counted. The lim
 matmuls at the measured rate, and reading the weights once per token at the measured bandwidth.
 
     python -m benchmarks.rollout
+    python -m benchmarks.rollout --lora 16 --batches ''           ours alone, with an adapter that is being trained
     python -m benchmarks.rollout --vllm .venv-vllm/bin/python     a Python that has vLLM installed
 """
 
@@ -42,7 +43,9 @@ from benchmarks.common import (
 )
 from benchmarks.dpo import matmul_rate
 from preftune.data import formats
+from preftune.models.lora import LoraAdapter
 from preftune.models.open import open_policy
+from preftune.models.policy import freeze_model
 from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams
 from preftune.utils.device import find_device
@@ -79,7 +82,11 @@ def ours(options: argparse.Namespace, work: Workload, prompts: Sequence[Sequence
     """Set up a pass of the engine, which reports how many tokens it sampled."""
     compute = DTYPES[options.precision]
     model = open_policy(str(options.folder / "model"), compute=compute, device=find_device())
+    if options.lora:
+        freeze_model(model.hf, compute)
+        LoraAdapter(model.hf, rank=options.lora, alpha=options.lora, dropout=0.0, targets="all-linear")
     engine = LocalEngine(model, frozenset(ends) if work.natural else frozenset())
+    engine.merge_adapter = options.merge_adapter
     return lambda seed: sum(
         len(s.ids) for s in engine.generate(prompts, work.n, SamplingParams(max_new_tokens=work.tokens), seed)
     )
@@ -233,6 +240,8 @@ def main() -> None:
     parser.add_argument(
         "--allocators", default="mimalloc,system", help="that every side but vLLM runs under, one after the other"
     )
+    parser.add_argument("--lora", type=int, default=0, metavar="RANK", help="ours samples with an adapter")
+    parser.add_argument("--merge-adapter", action="store_true", help="as `rollout.merge_adapter`")
     parser.add_argument("--vllm", type=Path, help="a Python with vLLM in it; without it vLLM is left out")
     parser.add_argument("--vllm-rows", type=int, help="responses at a time at most; vLLM's CPU build has died of 128")
     parser.add_argument("--out", type=Path, help="write the results as JSON")
@@ -290,6 +299,7 @@ def measure(
                     str(options.passes),
                 ]
                 words += ["--precision", options.precision, "--batch", batch or "0"]
+                words += ["--lora", str(options.lora), *(["--merge-adapter"] if options.merge_adapter else [])]
                 one = own_process("benchmarks.rollout", words, mimalloc=mimalloc)
             if one:
                 found[side].append(one)

@@ -17,7 +17,8 @@ from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
 from preftune.sampling.batching import BatchedRequest, ContinuousBatcher
-from preftune.sampling.engine import LocalEngine, count_cache_tokens
+from preftune.sampling.cache_budget import count_cache_tokens
+from preftune.sampling.engine import LocalEngine
 from preftune.sampling.samples import Sample
 from preftune.sampling.sampling import SamplingParams
 from tests import tiny, tiny_images

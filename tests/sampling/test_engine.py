@@ -21,6 +21,7 @@ from preftune.errors import UserError
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
+from preftune.sampling import inference_weights
 from preftune.sampling.chat import UNLIMITED_TOKENS, ChatReply, stream_reply
 from preftune.sampling.engine import LocalEngine, _BatchScheduler, choose_cache_bytes, precast_linear_weights
 from preftune.sampling.journal import Journal, open_partial_journal
@@ -73,7 +74,7 @@ def fresh_logp(model: LanguageModel, prompts: Sequence[Sequence[int]], samples: 
 
 
 def test_on_a_gpu_the_cache_takes_a_third_of_the_free_memory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("preftune.sampling.engine.get_memory_info", lambda device: (60 * 10**9, 80 * 10**9))
+    monkeypatch.setattr("preftune.sampling.cache_budget.get_memory_info", lambda device: (60 * 10**9, 80 * 10**9))
     cpu, gpu = torch.device("cpu"), torch.device("cuda", 0)
     assert [choose_cache_bytes(2.0, cpu), choose_cache_bytes(2.0, gpu), choose_cache_bytes(0.5, gpu)] == [
         2 * 10**9,
@@ -490,7 +491,6 @@ def test_a_prompt_is_read_to_the_end_of_the_answer_as_at_its_beginning(
 
 
 def test_prepacked_fp32_weights_give_the_same_responses(monkeypatch: pytest.MonkeyPatch) -> None:
-    from preftune.sampling import engine
 
     model = LanguageModel(tiny.model("qwen2"))
     model.backbone.use_packed(True)
@@ -501,9 +501,11 @@ def test_prepacked_fp32_weights_give_the_same_responses(monkeypatch: pytest.Monk
 
     plain = sample()
     packed = []
-    make = engine.make_linear_fn
-    monkeypatch.setattr(engine, "PACKED_FP32_BYTES", range(2**31))
-    monkeypatch.setattr(engine, "make_linear_fn", lambda *words, **more: (packed.append(more), make(*words, **more))[1])
+    make = inference_weights.make_linear_fn
+    monkeypatch.setattr(inference_weights, "PACKED_FP32_BYTES", range(2**31))
+    monkeypatch.setattr(
+        inference_weights, "make_linear_fn", lambda *words, **more: (packed.append(more), make(*words, **more))[1]
+    )
     for actual, expected in zip(sample(), plain, strict=True):
         assert actual.ids == expected.ids and actual.logp == pytest.approx(expected.logp, abs=1e-4)
     assert packed == [{"pack_fp32": True}] * (2 * 7 + 1)

@@ -39,6 +39,14 @@ class OnlineRollout(RolloutConfig):
         ),
     )
 
+    merge_adapter: bool = Field(
+        False,
+        description=(
+            "Sample from a copy of the weights with the LoRA adapter merged. This is faster, but inexact in bf16, so "
+            "it needs `method.importance_cap`. Small fp32 models on a CPU always do it."
+        ),
+    )
+
     @property
     def one_rollout_ahead(self) -> bool:
         """Whether each rollout is sampled during the previous one's steps, by the weights from before them."""
@@ -344,6 +352,16 @@ class OnlineConfig(SamplingRunConfig):
                 "`rollout.asynchronous` samples from weights that are one rollout old: set `method.importance_cap` "
                 "(usually 2) to correct it"
             ),
+        )
+        refuse(
+            rollout.merge_adapter and (self.lora is None or rollout.engine is EngineName.vllm),
+            "rollout.merge_adapter",
+            "`merge_adapter` has no effect without `lora`, or with vLLM",
+        )
+        refuse(
+            rollout.merge_adapter and method.importance_cap is None,
+            "rollout.merge_adapter",
+            "`merge_adapter` samples from rounded weights: set `method.importance_cap` (usually 2) to correct it",
         )
         refuse(
             rollout.max_staleness is not None and getattr(method, "redraw", 0),

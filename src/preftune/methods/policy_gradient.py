@@ -141,11 +141,8 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
         metrics["importance"] = mean_over(importance, counts)
     if "reference_logprobs" in rollout:
         reference = rollout["reference_logprobs"]
-        is_sampled = REFERENCE_WEIGHTS in rollout
-        reference_counts = (batch.token_weight > 0) * rollout[REFERENCE_WEIGHTS] if is_sampled else counts
+        reference_counts = (batch.token_weight > 0) * rollout.get(REFERENCE_WEIGHTS, 1.0)
         metrics["kl"] = mean_over(logprobs - reference, reference_counts)
-        if first_step and not is_sampled:
-            metrics |= _kl_per_response(logprobs.detach() - reference, counts, batch)
         estimator: Any = getattr(settings, "kl_loss", "reward")
         if estimator != "reward" and settings.kl > 0:
             kl = losses.kl.kl_estimate(logprobs, reference, estimator, old_logprobs)
@@ -162,17 +159,6 @@ def policy_loss(token_loss: TokenLoss, out: Outputs, batch: Batch, settings: Any
         loss = loss + out.coefficients["value"] * (batch.token_weight * errors).sum()
         metrics["value_loss"] = mean_over(errors, counts)
     return loss, metrics
-
-
-def _kl_per_response(log_ratio: Tensor, counts: Tensor, batch: Batch) -> Metrics:
-    """Compute the KL from the reference per token and per response, from [M] log-ratios."""
-    log_ratio = log_ratio.clamp(-20, 20) * counts
-    responses = (batch.per_response(counts.float()) > 0).sum()
-    return {
-        "kl_token": (log_ratio.sum(), counts.sum()),
-        "kl_response": (log_ratio.sum(), responses),
-        "kl_response_k3": (((-log_ratio).expm1() + log_ratio).sum(), responses),
-    }
 
 
 @standard_token_loss

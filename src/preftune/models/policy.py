@@ -87,7 +87,7 @@ class Backbone(nn.Module):
 
     @property
     def decodes_packed(self) -> bool:
-        """Whether sampling can use packed rows with a KV cache."""
+        """Whether packed rows can be decoded with a KV cache alone, without the states of recurrent layers."""
         return self.packed and not self.is_hybrid
 
     @contextlib.contextmanager

@@ -12,6 +12,7 @@ installed kernels (flash-linear-attention, causal-conv1d, mamba-ssm) are still u
 from __future__ import annotations
 
 import functools
+import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from preftune.data.packing.batch import PackedLayout, group_by_length, move_to_device
@@ -58,20 +60,33 @@ class SegmentTree:
             for length in filter(None, responses):
                 self.segments.append(_Segment(start, length, parent, 2))
                 start += length
+        self.prompt_segments = [index for index, segment in enumerate(self.segments) if segment.depth == 1]
         self._index_convolution = functools.cache(self._build_convolution_index)
         self._index_scan = functools.cache(self._build_scan_index)
 
     def convolve(self, convolution: Callable[[Tensor], Tensor], x: Tensor, reach: int) -> Tensor:
         """Apply a causal convolution that looks back `reach` tokens to the [1, C, T] row."""
-        source, result = self._index_convolution(reach, x.device)
+        source, result, _ = self._index_convolution(reach, x.device)
         with_context = _gather_rows(x[0].T, source)
         return convolution(with_context.T[None])[0].T.index_select(0, result).T[None]
 
-    def scan(self, scan: Scan, inputs: Sequence[Tensor], *, pads_prompts: bool) -> Tensor:
+    def gather_prompt_endings(self, x: Tensor, reach: int) -> Tensor:
+        """Return the [G, reach, C] last values of each prompt in the [T, C] row, with zeros before its start."""
+        _, _, endings = self._index_convolution(reach, x.device)
+        return _gather_rows(x, endings).unflatten(0, (len(self.prompt_segments), reach))
+
+    def scan(self, scan: Scan, inputs: Sequence[Tensor], *, pads_prompts: bool, step: Scan) -> Tensor:
         """Run a recurrent scan over [1, T, ...] inputs, segments of similar length together.
 
-        `pads_prompts` says that zero inputs leave the state unchanged, so that prompts can be padded too.
+        `pads_prompts` says that zero inputs leave the state unchanged, so that prompts can be padded too. `step` is the
+        faster form of `scan` for one token, which only decoding uses.
         """
+        return self.scan_with_states(scan, inputs, pads_prompts=pads_prompts)[0]
+
+    def scan_with_states(
+        self, scan: Scan, inputs: Sequence[Tensor], *, pads_prompts: bool
+    ) -> tuple[Tensor, dict[int | None, Tensor]]:
+        """Run `scan`, and also return the final state of each segment that another can continue."""
         self.scans += 1
         groups, source, result = self._index_scan(pads_prompts, inputs[0].device)
         sizes = [len(group) * width for group, width in groups]
@@ -86,10 +101,10 @@ class SegmentTree:
             if final is not None:
                 states.update(zip(group, final.unbind(), strict=True))
             outputs.append(output.flatten(0, 1))
-        return torch.cat(outputs).index_select(0, result)[None]
+        return torch.cat(outputs).index_select(0, result)[None], states
 
-    def _build_convolution_index(self, reach: int, device: torch.device) -> tuple[Tensor, Tensor]:
-        """Return the row with `reach` tokens of context before each segment, and where its own tokens are in that."""
+    def _build_convolution_index(self, reach: int, device: torch.device) -> tuple[Tensor, ...]:
+        """Index the row with `reach` tokens before each segment, its own tokens in that, and the prompts' ends."""
         padding = np.full(reach, self.tokens)
         endings: dict[int | None, np.ndarray] = {None: padding}
         source, result = [], []
@@ -98,7 +113,8 @@ class SegmentTree:
             source.append(np.concatenate([endings[segment.parent], own]))
             endings[index] = source[-1][segment.length :]
             result.append(own + (index + 1) * reach)
-        return move_to_device(np.concatenate(source), device), move_to_device(np.concatenate(result), device)
+        prompt_endings = [endings[index] for index in self.prompt_segments]
+        return tuple(move_to_device(np.concatenate(parts), device) for parts in (source, result, prompt_endings))
 
     def _build_scan_index(
         self, pads_prompts: bool, device: torch.device
@@ -131,31 +147,64 @@ def _gather_rows(x: Tensor, index: Tensor) -> Tensor:
     return torch.cat([x, torch.zeros_like(x[:1])]).index_select(0, index)
 
 
-def _convolve(original: Any, tree: SegmentTree, conv1d: nn.Conv1d, x: Tensor, *args: Any, **options: Any) -> Tensor:
+def _convolve(
+    original: Any, single_step: None, tree: SegmentTree, conv1d: nn.Conv1d, x: Tensor, *args: Any, **options: Any
+) -> Tensor:
     reach = (conv1d.kernel_size[0] - 1) * options.get("dilation", conv1d.dilation[0])
     return tree.convolve(lambda row: original(conv1d, row, *args, **options), x, reach)
 
 
 def _scan_delta_rule(
-    original: Any, tree: SegmentTree, query: Tensor, key: Tensor, value: Tensor, g: Tensor, beta: Tensor, **options: Any
+    original: Any,
+    single_step: Any,
+    tree: SegmentTree,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    g: Tensor,
+    beta: Tensor,
+    **options: Any,
 ) -> tuple[Tensor, None]:
-    def scan(inputs: Sequence[Tensor], state: Tensor | None, is_continued: bool) -> tuple[Tensor, Tensor | None]:
+    def run(
+        function: Any, inputs: Sequence[Tensor], state: Tensor | None, is_continued: bool
+    ) -> tuple[Tensor, Tensor | None]:
         states = {"initial_state": state, "output_final_state": is_continued}
-        output, final = original(*inputs[:3], g=inputs[3], beta=inputs[4], **options | states)
+        output, final = function(*inputs[:3], g=inputs[3], beta=inputs[4], **options | states)
         return output, final
 
-    return tree.scan(scan, (query, key, value, g, beta), pads_prompts=True), None
+    scan = functools.partial(run, original)
+    step = functools.partial(run, single_step or original)
+    return tree.scan(scan, (query, key, value, g, beta), pads_prompts=True, step=step), None
 
 
 def _scan_mamba2(
-    original: Any, tree: SegmentTree, x: Tensor, dt: Tensor, a: Tensor, b: Tensor, c: Tensor, **options: Any
+    original: Any,
+    single_step: Any,
+    tree: SegmentTree,
+    x: Tensor,
+    dt: Tensor,
+    a: Tensor,
+    b: Tensor,
+    c: Tensor,
+    **options: Any,
 ) -> Tensor:
     def scan(inputs: Sequence[Tensor], state: Tensor | None, is_continued: bool) -> tuple[Tensor, Tensor | None]:
         states = {"initial_states": state, "return_final_states": True}
         output, final = original(*inputs[:2], a, *inputs[2:], **options | states)
         return output, final
 
-    return tree.scan(scan, (x, dt, b, c), pads_prompts=False)  # its time step has a bias, so padding decays the state
+    def step(inputs: Sequence[Tensor], state: Tensor | None, is_continued: bool) -> tuple[Tensor, Tensor | None]:
+        x, dt, b, c = (values[:, 0] for values in inputs)
+        head_dim = x.shape[-1]
+        # The single-step function has no `dt_limit`, so the time step is finished here.
+        dt = F.softplus(dt.float() + options["dt_bias"]).clamp(*options.get("dt_limit", (0.0, math.inf)))
+        decay = a[:, None, None].expand(-1, head_dim, b.shape[-1])
+        skip, no_bias = (values[:, None].expand(-1, head_dim) for values in (options["D"], torch.zeros_like(a)))
+        output = single_step(state, x, dt[..., None].expand_as(x), decay, b, c, skip, dt_bias=no_bias)
+        return output[:, None], state  # updated in place
+
+    # Its time step has a bias, so padding decays the state.
+    return tree.scan(scan, (x, dt, b, c), pads_prompts=False, step=step if single_step else scan)
 
 
 def _skip_fused_layer(*args: Any, **options: Any) -> None:
@@ -170,14 +219,20 @@ _PACKED_FUNCTIONS: dict[str, Callable[..., Any]] = {
     "mamba2_chunk_scan": _scan_mamba2,
     "mamba2_split_conv1d_scan_combined": _skip_fused_layer,
 }
+_SINGLE_STEP_FUNCTIONS = {
+    "torch_chunk_gated_delta_rule": "torch_recurrent_gated_delta_rule",
+    "chunk_kimi_delta_attention": "recurrent_kimi_delta_attention",
+    "mamba2_chunk_scan": "mamba2_selective_state_update",
+}
+"""For each scan, the function in the same module that computes one token without padding it to a chunk."""
 
 
-def _wrap(original: Any, packed: Callable[..., Any]) -> Any:
+def _wrap(original: Any, single_step: Any, packed: Callable[..., Any]) -> Any:
     @functools.wraps(original, updated=())
     def function(*args: Any, packed_plan: Any = None, **options: Any) -> Any:
         if packed_plan is None:
             return original(*args, **options)
-        return packed(original, packed_plan.segments, *args, **options)
+        return packed(original, single_step, packed_plan.segments, *args, **options)
 
     function.follows_packed_plan = True  # type: ignore[attr-defined]
     return function
@@ -194,7 +249,8 @@ def enable_hybrid_packing(model: nn.Module) -> bool:
         for name, packed in _PACKED_FUNCTIONS.items():
             function = getattr(source, name, None)
             if function is not None and not hasattr(function, "follows_packed_plan"):
-                setattr(source, name, _wrap(function, packed))
+                single_step = getattr(source, _SINGLE_STEP_FUNCTIONS.get(name, ""), None)
+                setattr(source, name, _wrap(function, single_step, packed))
     return is_hybrid
 
 

@@ -23,15 +23,9 @@ from preftune.data.packing.images import BatchImages, get_prompt_images
 from preftune.models.attention import AttentionPlan
 from preftune.models.policy import LanguageModel
 from preftune.models.positions import use_rope_for_length
-from preftune.sampling.engine import (
-    DEFAULT_CACHE_BYTES,
-    InferenceHead,
-    LocalEngine,
-    choose_cache_bytes,
-    count_cache_tokens,
-    get_next_uniforms,
-    precast_linear_weights,
-)
+from preftune.sampling.cache_budget import DEFAULT_CACHE_BYTES, choose_cache_bytes, count_cache_tokens
+from preftune.sampling.engine import LocalEngine, get_next_uniforms
+from preftune.sampling.inference_weights import InferenceHead, precast_linear_weights
 from preftune.sampling.samples import RunningSequence, Sample
 from preftune.sampling.sampling import SamplingParams, make_seeded_uniforms, sample_tokens
 from preftune.sampling.sequence_cache import ConcatenatedPlan, SequenceCache

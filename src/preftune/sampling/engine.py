@@ -6,7 +6,6 @@ unfinished response. Finished responses leave at once, and waiting prompts start
 
 from __future__ import annotations
 
-import contextlib
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -15,66 +14,30 @@ from itertools import chain, groupby
 from typing import Any
 
 import torch
-import torch.nn.functional as F
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers import GenerationConfig, LogitsProcessor, StoppingCriteria
 
-from preftune.data.packing.batch import shared_prefix_length
+from preftune.data.packing.batch import move_to_device, shared_prefix_length
 from preftune.data.packing.images import BatchImages, get_prompt_images
 from preftune.data.packing.tokenized_record import shareable_prefix
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.models.architecture import count_kv_values_per_token
-from preftune.models.logprobs import apply_bias_and_softcap
-from preftune.models.policy import LanguageModel, get_language_head
+from preftune.models.policy import LanguageModel
 from preftune.models.positions import use_rope_for_length
 from preftune.models.vision import verify_image_packing
+from preftune.sampling.cache_budget import DEFAULT_CACHE_BYTES, CacheCosts, CacheShape
+from preftune.sampling.cache_budget import choose_cache_bytes as choose_cache_bytes
 from preftune.sampling.custom_logits import CustomLogitsProcessor, load_logits_processor
 from preftune.sampling.generate_cache import can_generate_with_cache
-from preftune.sampling.kv_cache import DecodePlan, KVCache, LayerKVStore, PrefillPlan
+from preftune.sampling.inference_weights import InferenceHead, is_worth_packing, precast_linear_weights
+from preftune.sampling.kv_cache import DecodePlan, KVCache, PrefillPlan, move_to_front
 from preftune.sampling.samples import PromptIds, ResponseRequest, RunningSequence, Sample, resolve_response_indices
 from preftune.sampling.sampling import SamplingParams, find_stop_string, make_seeded_uniforms, sample_tokens
-from preftune.utils.device import float64_device, get_memory_info, is_gpu
+from preftune.utils.device import float64_device
 
-DEFAULT_CACHE_BYTES = 2 * 10**9
-"""Default size of the KV cache."""
 MAX_PREFILL_TOKENS = 2048
 """Maximum number of prompt tokens per prefill forward pass."""
-
-
-def choose_cache_bytes(gigabytes: float, device: torch.device) -> int:
-    """Return the KV cache size in bytes. On a GPU, the default grows to a third of the free memory if that is larger.
-
-    More responses then fit in a batch, and a GPU decodes a large batch almost as fast as a single response.
-    """
-    size = int(gigabytes * 1e9)
-    if size != DEFAULT_CACHE_BYTES or not is_gpu(device):
-        return size
-    return max(size, get_memory_info(device)[0] // 3)
-
-
-def count_cache_tokens(model: LanguageModel, cache_bytes: int) -> int:
-    """Return the number of tokens whose keys and values fit in `cache_bytes`."""
-    item_size = 2 if model.backbone.compute == torch.bfloat16 else 4
-    bytes_per_token = count_kv_values_per_token(model.hf.config) * item_size
-    return max(1, cache_bytes // bytes_per_token)
-
-
-class InferenceHead:
-    """The language modelling head, with its weight cast once."""
-
-    def __init__(self, model: LanguageModel, *, pack_fp32: bool = False) -> None:
-        weight, self._options = get_language_head(model.backbone)
-        self.vocab_size = len(weight)
-        self._linear = make_linear_fn(weight, None, self._options["compute"], pack_fp32=pack_fp32)
-
-    def __call__(self, states: Tensor) -> Tensor:
-        """Map [B, D] hidden states to [B, V] logits."""
-        logits = apply_bias_and_softcap(self._linear(states), self._options["bias"], self._options["softcap"])
-        if self._options["scale"] == 1:
-            return logits
-        return logits.float() * self._options["scale"]
 
 
 @dataclass
@@ -87,6 +50,8 @@ class LocalEngine:
     cache_bytes: int = DEFAULT_CACHE_BYTES
     on_token: Callable[[int, int, int], None] | None = None
     """Called for each new token with the index of its prompt, the number of its response, and its id."""
+    merge_adapter: bool = False
+    """Whether a LoRA adapter is merged into a copy of the weights even where that is inexact, as in bf16."""
     stop: tuple[str, ...] = field(default=(), init=False)
     _change: CustomLogitsProcessor | None = field(default=None, init=False)
     _ends: frozenset[int] = field(default=frozenset(), init=False)
@@ -141,13 +106,16 @@ class LocalEngine:
         """Yield the requested responses to prompts that all use the same RoPE frequencies."""
         needed = [i for i in range(len(prompts)) if requested[i]]
         waiting = deque(sorted(needed, key=lambda i: (-len(prompts[i]), i)))
-        if not self.model.backbone.decodes_packed:
+        if not self.model.backbone.packed:
             yield from generate_with_transformers(self, prompts, requested, waiting, sampling, seed, should_stop)
             return
         self.model.eval()
         backbone = self.model.backbone
         pack_fp32 = is_worth_packing(self.model, sum(map(len, requested)), sampling.max_new_tokens)
-        with precast_linear_weights(backbone.decoder, backbone.compute, pack_fp32=pack_fp32), backbone.precision():
+        weights = precast_linear_weights(
+            backbone.decoder, backbone.compute, pack_fp32=pack_fp32, merge_adapter=self.merge_adapter
+        )
+        with weights, backbone.precision():
             head = InferenceHead(self.model, pack_fp32=pack_fp32)
             yield from _BatchScheduler(self, head, prompts, requested, waiting, sampling, seed).samples(should_stop)
 
@@ -187,8 +155,10 @@ class LocalEngine:
     def append_tokens(self, rows: Sequence[RunningSequence], tokens: Tensor, logp: Tensor, drawn: Tensor) -> list[int]:
         """Append one token to each response ([B] tensors), mark finished ones, and return the indices of the rest."""
         unfinished = []
-        steps = zip(rows, tokens.tolist(), logp.tolist(), drawn.tolist(), strict=True)
-        for index, (row, token, model_logp, sampling_logp) in enumerate(steps):
+        # One copy, so that a step waits for the GPU once. Float32 holds token ids exactly.
+        results = torch.stack([tokens.float(), logp.float(), drawn.float()], 1).tolist()
+        for index, (row, (token_id, model_logp, sampling_logp)) in enumerate(zip(rows, results, strict=True)):
+            token = int(token_id)
             row.ids.append(token)
             row.logp.append(model_logp)
             row.drawn.append(sampling_logp)
@@ -216,7 +186,10 @@ class LocalEngine:
 
 
 class _BatchScheduler:
-    """The state of one `generate` call: a row for each unfinished response, and their KV cache."""
+    """The state of one `generate` call: a row for each unfinished response, and their KV cache.
+
+    The indices that schedule the rows stay on the CPU, because reading them from a GPU would wait for it.
+    """
 
     def __init__(
         self,
@@ -235,7 +208,8 @@ class _BatchScheduler:
         self.sampling = sampling
         self.seed = seed
         self.device = engine.model.backbone.device
-        self.capacity = count_cache_tokens(engine.model, engine.cache_bytes)
+        self.costs = CacheCosts.of(engine.model)
+        self.allocated = CacheShape()  # the most that the cache has grown to, or may grow to with its current rows
         self.cache = KVCache(engine.model.hf.config.get_text_config().num_hidden_layers)
         self.head = head
         self.rows: list[RunningSequence] = []
@@ -257,21 +231,33 @@ class _BatchScheduler:
             if self.rows:
                 self._forward()
 
-    def _cache_cost(self, prompt: int) -> int:
-        """Return the maximum number of tokens that a prompt and its responses can occupy in the cache."""
+    def _add_to_shape(self, shape: CacheShape, prompt: int, responses: int) -> CacheShape:
         ids = self.prompts[prompt]
-        return len(ids) + len(self.requested[prompt]) * self.engine.get_token_budget(ids, self.sampling)
+        return shape.add_prompt(len(ids), responses, self.engine.get_token_budget(ids, self.sampling))
+
+    def _fits(self, shape: CacheShape) -> bool:
+        return self.costs.count_bytes(shape) <= self.engine.cache_bytes
 
     def _admit(self) -> None:
         """Prefill as many waiting prompts as fit in the cache. A prompt that needs more than all of it runs alone."""
-        reserved = sum(self._cache_cost(i) for i in self.slot_prompts)
+        if not self.waiting:
+            return
+        shape = CacheShape()
+        for prompt, unfinished in Counter(row.prompt for row in self.rows).items():
+            shape = self._add_to_shape(shape, prompt, unfinished)
         admitted: list[int] = []
         while self.waiting:
-            cost = self._cache_cost(self.waiting[0])
-            if reserved + cost > self.capacity and (self.slot_prompts or admitted):
+            larger = self._add_to_shape(shape, self.waiting[0], len(self.requested[self.waiting[0]]))
+            if shape.prompts and not self._fits(larger):
                 break
-            reserved += cost
+            shape = larger
             admitted.append(self.waiting.popleft())
+        if not admitted:
+            return
+        self.allocated = self.allocated.cover(shape)
+        if not self._fits(self.allocated):  # the room of earlier, longer prompts is needed for more rows
+            self.cache.shrink(*shape)
+            self.allocated = shape
         while admitted:
             batch = [admitted.pop(0)]
             while admitted and sum(len(self.prompts[i]) for i in [*batch, admitted[0]]) <= MAX_PREFILL_TOKENS:
@@ -286,25 +272,24 @@ class _BatchScheduler:
         shared = shared_prefix_length([shareable_prefix(*pair) for pair in zip(prompts, images, strict=True)])
         counts = [len(self.requested[i]) for i in batch]
         plan = PrefillPlan(self.cache, lengths, len(self.slot_prompts), shared)
-        ids = plan.layout.gathered(torch.tensor([*chain.from_iterable(prompts)])).to(self.device)
+        ids = plan.layout.gathered(torch.tensor([*chain.from_iterable(prompts)]))
         batch_images = BatchImages.of(images)
         if batch_images is None:
             prompt_positions = [torch.arange(length) for length in lengths]
         else:
             batch_images = batch_images.to(self.device)
             prompt_positions = self._positions_with_images(batch, batch_images)
-        positions = plan.layout.gathered(torch.cat(prompt_positions, -1), -1).to(self.device)
-        ends = shared + torch.tensor(plan.layout.own, device=self.device).cumsum(0) - 1
-        last_states = self._run_decoder(ids, positions, plan, batch_images)[ends]
+        positions = plan.layout.gathered(torch.cat(prompt_positions, -1), -1)
+        ends = shared + torch.tensor(plan.layout.own).cumsum(0) - 1
+        states = self._run_decoder(self._to_device(ids), self._to_device(positions), plan, batch_images)
 
-        batch_index = torch.arange(len(batch), device=self.device)
-        repeats = torch.tensor(counts, device=self.device)
-        slots = batch_index + len(self.slot_prompts)
-        self.state_index = _extend(self.state_index, len(self.states) + batch_index.repeat_interleave(repeats))
-        self.states = _extend(self.states, last_states)
-        self.row_slots = _extend(self.row_slots, slots.repeat_interleave(repeats))
-        nothing_cached = torch.zeros(sum(counts), dtype=torch.long, device=self.device)
-        self.cached_lengths = _extend(self.cached_lengths, nothing_cached)
+        row_prompts = torch.arange(len(batch)).repeat_interleave(torch.tensor(counts))
+        self.state_index = _extend(self.state_index, len(self.states) + row_prompts)
+        self.states = _extend(self.states, states[self._to_device(ends)])
+        self.row_slots = _extend(self.row_slots, len(self.slot_prompts) + row_prompts)
+        self.cached_lengths = _extend(self.cached_lengths, torch.zeros_like(row_prompts))
+        if self.engine.model.backbone.is_hybrid:
+            self.cache.recurrent.extend(plan.segments.final_states, self._to_device(row_prompts))
         self.slot_prompts += batch
         for i, prompt in zip(batch, prompts, strict=True):
             budget = self.engine.get_token_budget(prompt, self.sampling)
@@ -313,11 +298,14 @@ class _BatchScheduler:
                 for number in self.requested[i]
             ]
         if self.sampling.repetition_penalty != 1:
-            seen = torch.zeros((len(batch), self.head.vocab_size), dtype=torch.bool, device=self.device)
+            seen = torch.zeros((len(batch), self.head.vocab_size), dtype=torch.bool)
             for row, prompt in enumerate(prompts):
-                seen[row, torch.tensor(prompt, device=self.device)] = True
-            seen = seen.repeat_interleave(repeats, 0)
+                seen[row, torch.tensor(prompt)] = True
+            seen = self._to_device(seen[row_prompts])
             self.seen = seen if self.seen is None else torch.cat([self.seen, seen])
+
+    def _to_device(self, values: Tensor) -> Tensor:
+        return move_to_device(values, self.device)
 
     def _positions_with_images(self, batch: list[int], images: BatchImages) -> list[Tensor]:
         """Return each prompt's [.., length] position ids. An image may span fewer positions than it has tokens."""
@@ -346,7 +334,7 @@ class _BatchScheduler:
         """Return the [B, V] logits of every row's next token."""
         logits = self.head(self.states)
         if len(logits) < len(self.rows):
-            return logits[self.state_index]
+            return logits[self._to_device(self.state_index)]
         return logits
 
     def _sample_next_tokens(self) -> list[Sample]:
@@ -355,7 +343,7 @@ class _BatchScheduler:
         processor = self.engine.bind_logits_processor(self.rows)
         tokens, logp, sampling_logp = sample_tokens(self._logits(), uniform, self.sampling, self.seen, processor)
         if self.seen is not None:
-            self.seen[torch.arange(len(tokens), device=self.device), tokens] = True
+            self.seen.scatter_(1, tokens.unsqueeze(1), True)
         self.tokens = tokens
         self.states = self.states[:0]
         self.state_index = self.state_index[:0]
@@ -367,32 +355,34 @@ class _BatchScheduler:
 
     def _compact(self, unfinished: list[int]) -> None:
         """Evict all other rows from the cache, along with prompts that have no unfinished response."""
-        order = _move_to_front(self.cache.responses, unfinished)
-        index = torch.tensor(order, dtype=torch.long, device=self.device)
+        order = move_to_front(self.cache.responses, unfinished, self.device)
+        index = torch.tensor(order, dtype=torch.long)
         self.rows = [self.rows[i] for i in order]
         self.row_slots = self.row_slots[index]
         self.cached_lengths = self.cached_lengths[index]
-        self.tokens = self.tokens[index]
+        device_index = self._to_device(index)
+        self.tokens = self.tokens[device_index]
+        self.cache.recurrent.keep(device_index)
         if self.seen is not None:
-            self.seen = self.seen[index]
+            self.seen = self.seen[device_index]
         used_slots = sorted(set(self.row_slots.tolist()))
         if len(used_slots) < len(self.slot_prompts):
-            order = _move_to_front(self.cache.prompts, used_slots)
-            new_slots = torch.zeros(len(self.slot_prompts), dtype=torch.long, device=self.device)
-            new_slots[order] = torch.arange(len(order), device=self.device)
+            order = move_to_front(self.cache.prompts, used_slots, self.device)
+            new_slots = torch.zeros(len(self.slot_prompts), dtype=torch.long)
+            new_slots[order] = torch.arange(len(order))
             self.slot_prompts = [self.slot_prompts[slot] for slot in order]
             self.row_slots = new_slots[self.row_slots]
 
     def _forward(self) -> None:
         """Run one decoding step on the tokens that were just sampled."""
-        prompt_lengths = torch.tensor([len(self.prompts[i]) for i in self.slot_prompts], device=self.device)
-        plan = DecodePlan(self.cache, self.row_slots, self.cached_lengths, prompt_lengths)
+        prompt_lengths = torch.tensor([len(self.prompts[i]) for i in self.slot_prompts])
+        plan = DecodePlan(self.cache, self.row_slots, self.cached_lengths, prompt_lengths, self.device)
         positions = plan.position
         if self.position_offsets:
-            offsets = torch.tensor([self.position_offsets.get(i, 0) for i in self.slot_prompts], device=self.device)
-            positions = positions + offsets[self.row_slots]
+            offsets = torch.tensor([self.position_offsets.get(i, 0) for i in self.slot_prompts])
+            positions = positions + self._to_device(offsets[self.row_slots])
         self.states = self._run_decoder(self.tokens, positions, plan)
-        self.state_index = torch.arange(len(self.states), device=self.device)
+        self.state_index = torch.arange(len(self.states))
         self.cached_lengths = self.cached_lengths + 1
 
 
@@ -405,72 +395,8 @@ def _extend(old: Tensor, new: Tensor) -> Tensor:
 
 def get_next_uniforms(rows: Sequence[RunningSequence], device: torch.device) -> Tensor:
     """Return the [B] float64 uniform numbers for the rows' next tokens."""
-    return torch.tensor([row.uniform[len(row.ids)] for row in rows], dtype=torch.float64, device=float64_device(device))
-
-
-def _move_to_front(stores: Sequence[LayerKVStore], kept: list[int]) -> list[int]:
-    """Copy the `kept` rows over evicted ones so that they come first, and return the old index of each new row."""
-    order = list(range(len(kept)))
-    free = sorted(set(order) - set(kept))
-    moved = [row for row in kept if row >= len(kept)]
-    for store in stores:
-        store.move(moved, free)
-    for target, row in zip(free, moved, strict=True):
-        order[target] = row
-    return order
-
-
-ONEDNN_BATCH_SIZE = 128
-"""Batch size for which oneDNN chooses a weight's memory layout."""
-PACKED_FP32_BYTES = range(2**24, 2**31)
-"""Sizes of the fp32 models that are prepacked. Smaller ones stay in the cache; larger ones leave no room for a copy."""
-
-
-def is_worth_packing(model: LanguageModel, responses: int, new_tokens: int) -> bool:
-    """Return whether a CPU samples faster with a prepacked copy of an fp32 model, counting the time to make it.
-
-    It depends only on the request, not on free memory, so that a resumed run rounds the same way.
-    """
-    if is_gpu(model.backbone.device) or responses < 4 or new_tokens < 16:
-        return False
-    return sum(parameter.nbytes for parameter in model.hf.parameters()) in PACKED_FP32_BYTES
-
-
-def make_linear_fn(
-    weight: Tensor, bias: Tensor | None, dtype: torch.dtype, *, pack_fp32: bool = False
-) -> Callable[[Tensor], Tensor]:
-    """Return a function that computes x @ weight.T + bias in `dtype`.
-
-    On a CPU, a bf16 weight is prepacked for oneDNN, and with `pack_fp32` an fp32 weight too.
-    """
-    weight = weight.detach().to(dtype)
-    if bias is not None:
-        bias = bias.detach().to(dtype)
-    packs = dtype == torch.bfloat16 or (pack_fp32 and dtype == torch.float32)
-    if not is_gpu(weight.device) and packs and torch.backends.mkldnn.is_available():
-        # Some builds of torch lack these operators; they fall back to F.linear.
-        with contextlib.suppress(AttributeError, NotImplementedError, RuntimeError):
-            packed = torch.ops.mkldnn._reorder_linear_weight(weight.contiguous(), ONEDNN_BATCH_SIZE)
-            return lambda x: torch.ops.mkldnn._linear_pointwise(x.to(dtype), packed, bias, "none", [], "")
-    return lambda x: F.linear(x.to(dtype), weight, bias)
-
-
-@contextlib.contextmanager
-def precast_linear_weights(model: nn.Module, dtype: torch.dtype, *, pack_fp32: bool = False) -> Iterator[None]:
-    """Make linear layers use copies of their weights, cast once to `dtype`. The small LoRA adapters are not cast."""
-    pack_fp32 = pack_fp32 and dtype == torch.float32
-    layers = [
-        module
-        for name, module in model.named_modules()
-        if type(module) is nn.Linear and "lora_" not in name and (pack_fp32 or module.weight.dtype != dtype)
-    ]
-    try:
-        for layer in layers:
-            vars(layer)["forward"] = make_linear_fn(layer.weight, layer.bias, dtype, pack_fp32=pack_fp32)
-        yield
-    finally:
-        for layer in layers:
-            vars(layer).pop("forward", None)
+    uniforms = torch.tensor([row.uniform[len(row.ids)] for row in rows], dtype=torch.float64)
+    return move_to_device(uniforms, float64_device(device))
 
 
 # --- fallback for models that do not support packed rows ---

@@ -6,20 +6,34 @@ the other responses to that prompt, and to the earlier tokens of its response.
 
 from __future__ import annotations
 
+import functools
 import itertools
 from bisect import bisect_left
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from preftune.data.packing.batch import PackedLayout
+from preftune.data.packing.batch import PackedLayout, move_to_device
 from preftune.models.attention import PackedPlan
 from preftune.models.cpu import with_cpu_kernel
+from preftune.sampling.recurrent_cache import DecodeSegments, PrefillSegments, RecurrentCache
 
 CAPACITY_MULTIPLE = 32
 """A store's token capacity is rounded up to a multiple of this."""
+
+
+def round_up_capacity(tokens: int) -> int:
+    """Return the capacity of a store that holds this many tokens."""
+    return -(-tokens // CAPACITY_MULTIPLE) * CAPACITY_MULTIPLE
+
+
+def to_cache_dtype(x: Tensor) -> Tensor:
+    """Cast to the dtype of mixed precision, if that is on. Layers with a LoRA adapter return fp32 even then."""
+    if torch.amp.is_autocast_available(x.device.type) and torch.is_autocast_enabled(x.device.type):
+        return x.to(torch.get_autocast_dtype(x.device.type))
+    return x
 
 
 class LayerKVStore:
@@ -41,7 +55,7 @@ class LayerKVStore:
             rows = max(rows, old_rows)
             tokens = max(tokens, old_tokens)
         heads, head_dim = like.shape[-2:]
-        tokens = -(-tokens // CAPACITY_MULTIPLE) * CAPACITY_MULTIPLE
+        tokens = round_up_capacity(tokens)
         keys = like.new_zeros((rows, heads, key_dim or head_dim, tokens))
         values = like.new_zeros((rows, heads, tokens, head_dim))
         if old is not None:
@@ -50,19 +64,59 @@ class LayerKVStore:
         self.data = keys, values
         return self.data
 
+    def shrink(self, rows: int, tokens: int) -> None:
+        """Release the capacity beyond this many rows and tokens."""
+        if self.data is None:
+            return
+        keys, values = self.data
+        if len(keys) > rows or keys.shape[3] > tokens:
+            compact = torch.contiguous_format
+            keys = keys[:rows, :, :, :tokens].clone(memory_format=compact)
+            self.data = keys, values[:rows, :, :tokens].clone(memory_format=compact)
+
     def move(self, source: list[int], target: list[int]) -> None:
-        """Copy the rows `source` (ascending) to `target`. Rows without tokens may be unallocated, and are skipped."""
-        for tensor in self.data or ():
+        """Copy the rows `source` (ascending) to `target`."""
+        if self.data is not None:
+            move_rows([self], source, target, self.data[0].device)
+
+
+def move_rows(stores: Sequence[LayerKVStore], source: list[int], target: list[int], device: torch.device) -> None:
+    """Copy the rows `source` (ascending) to `target` in all stores. Rows that are not allocated yet are skipped."""
+    if not source:
+        return
+    # A list as index would be copied to the GPU for every tensor, and each copy waits for it.
+    source_index, target_index = move_to_device(torch.tensor([source, target]), device)
+    for store in stores:
+        for tensor in store.data or ():
             allocated = bisect_left(source, len(tensor))
-            tensor[target[:allocated]] = tensor[source[:allocated]]
+            tensor[target_index[:allocated]] = tensor[source_index[:allocated]]
+
+
+def move_to_front(stores: Sequence[LayerKVStore], kept: list[int], device: torch.device) -> list[int]:
+    """Copy the `kept` rows over evicted ones so that they come first, and return the old index of each new row."""
+    order = list(range(len(kept)))
+    free = sorted(set(order) - set(kept))
+    moved = [row for row in kept if row >= len(kept)]
+    move_rows(stores, moved, free, device)
+    for target, row in zip(free, moved, strict=True):
+        order[target] = row
+    return order
 
 
 class KVCache:
-    """Keys and values of all layers."""
+    """Keys and values of all layers, and the states of a hybrid model's other layers."""
 
     def __init__(self, layers: int) -> None:
         self.prompts = [LayerKVStore() for _ in range(layers)]
         self.responses = [LayerKVStore() for _ in range(layers)]
+        self.recurrent = RecurrentCache()
+
+    def shrink(self, prompts: int, prompt_tokens: int, responses: int, response_tokens: int) -> None:
+        """Release the capacity beyond these sizes."""
+        for store in self.prompts:
+            store.shrink(prompts, prompt_tokens)
+        for store in self.responses:
+            store.shrink(responses, response_tokens)
 
     def iter_stores(self) -> Iterator[tuple[LayerKVStore, LayerKVStore]]:
         """Yield the prompt and response store of each attention call. A layer may make several."""
@@ -82,6 +136,11 @@ class PrefillPlan(PackedPlan):
         self.first = first
         self.stores = cache.iter_stores()
 
+    @functools.cached_property
+    def segments(self) -> PrefillSegments:
+        """The same row for convolution and recurrent layers, whose final states it keeps."""
+        return PrefillSegments(self.layout)
+
     def attend(
         self,
         q: Tensor,
@@ -94,10 +153,12 @@ class PrefillPlan(PackedPlan):
         sinks: Tensor | None,
     ) -> Tensor:
         """Cache the keys and values, and compute attention over the packed row. Called once per layer."""
-        new_keys = self.layout.spread(k.to(v.dtype), 1).split(self.lengths, 1)
-        new_values = self.layout.spread(v, 1).split(self.lengths, 1)
+        cached_v = to_cache_dtype(v)
+        new_keys = self.layout.spread(k.to(cached_v.dtype), 1).split(self.lengths, 1)
+        new_values = self.layout.spread(cached_v, 1).split(self.lengths, 1)
         store, _ = next(self.stores)
-        keys, values = store.reserve(self.first + len(self.lengths), max(self.lengths), v.transpose(0, 1), k.shape[-1])
+        rows = self.first + len(self.lengths)
+        keys, values = store.reserve(rows, max(self.lengths), cached_v.transpose(0, 1), k.shape[-1])
         for slot, (key, value) in enumerate(zip(new_keys, new_values, strict=True), start=self.first):
             keys[slot, :, :, : key.shape[1]] = key.mT
             values[slot, :, : value.shape[1]] = value
@@ -134,11 +195,16 @@ class DecodeRows(NamedTuple):
 class DecodePlan:
     """Attention plan for one decoding step: row b is token `own[b]` (from 0) of a response to cache slot `group[b]`."""
 
-    def __init__(self, cache: KVCache, group: Tensor, own: Tensor, lengths: Tensor) -> None:
+    def __init__(
+        self, cache: KVCache, group: Tensor, own: Tensor, lengths: Tensor, device: torch.device | None = None
+    ) -> None:
+        """Index the rows where the arguments are, best on the CPU, and move the result to `device`."""
         self.stores = cache.iter_stores()
-        self.rows = DecodeRows.of(group, own, lengths)
+        self.segments = DecodeSegments(cache.recurrent)
+        rows = DecodeRows.of(group, own, lengths)
+        self.rows = DecodeRows(*(move_to_device(index, device or group.device) for index in rows))
         self.longest = int(own.max()) + 1
-        self.position = self.rows.prompt + own
+        self.position = self.rows.prompt + self.rows.own
 
     def attend(
         self,
@@ -152,6 +218,7 @@ class DecodePlan:
         sinks: Tensor | None,
     ) -> Tensor:
         """Attend with [H, B, d] queries to [Hkv, B, d] new keys and all cached ones. Called once per layer."""
+        v = to_cache_dtype(v)
         q, k, v = (x.transpose(0, 1) for x in (q, k.to(v.dtype), v))
         prompts, responses = next(self.stores)
         assert prompts.data is not None

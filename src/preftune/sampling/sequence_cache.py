@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from preftune.models.attention import AttentionPlan, causal_attention
-from preftune.sampling.kv_cache import DecodePlan, KVCache
+from preftune.sampling.kv_cache import DecodePlan, KVCache, move_rows, to_cache_dtype
 
 SMALLEST_BLOCK_TOKENS = 256
 """Sequences up to this length share a block. Each further block takes sequences up to twice as long."""
@@ -49,15 +49,14 @@ class CacheBlock:
             keys[row, :, :, :length] = old_keys[:, :, :length]
             values[row, :, :length] = old_values[:, :length]
 
-    def remove(self, member: Hashable) -> None:
+    def remove(self, member: Hashable, device: torch.device) -> None:
         """Remove `member`, and move the last row into its place."""
         row = self.members.index(member)
         last = self.members.pop()
         if row == len(self.members):
             return
         self.members[row] = last
-        for store in self.cache.responses:
-            store.move([len(self.members)], [row])
+        move_rows(self.cache.responses, [len(self.members)], [row], device)
 
 
 class SequenceCache:
@@ -85,15 +84,15 @@ class SequenceCache:
             self._move_to_fitting_block(member, length)
         plans: list[tuple[list[Any], AttentionPlan]] = []
         for block in self._shared.values():
-            cached = torch.tensor([lengths[member] for member in block.members], device=self._device)
-            groups = torch.arange(len(cached), device=self._device)
-            plans.append(([*block.members], DecodePlan(block.cache, groups, cached, torch.zeros_like(cached))))
+            cached = torch.tensor([lengths[member] for member in block.members])
+            plan = DecodePlan(block.cache, torch.arange(len(cached)), cached, torch.zeros_like(cached), self._device)
+            plans.append(([*block.members], plan))
         return plans
 
     def remove(self, member: Hashable) -> None:
         """Forget a sequence, if it is cached. An empty block's memory is released."""
         if member in self._block_of:
-            self._block_of.pop(member).remove(member)
+            self._block_of.pop(member).remove(member, self._device)
             self._shared = {size: block for size, block in self._shared.items() if block.members}
 
     def _move_to_fitting_block(self, member: Hashable, length: int) -> None:
@@ -127,6 +126,7 @@ class ChunkPlan:
         sinks: Tensor | None,
     ) -> Tensor:
         """Cache the [Hkv, n, d] keys and values, and attend with the [H, n, d] queries. Called once per layer."""
+        v = to_cache_dtype(v)
         end = self.start + k.shape[1]
         _, store = next(self.stores)
         keys, values = (tensor[0] for tensor in store.reserve(1, self.total, v.transpose(0, 1), k.shape[-1]))

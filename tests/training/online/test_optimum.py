@@ -33,6 +33,7 @@ CUT = {"method.kl": KL, "rollout.n": 128, "lr": 1e-2, "clip_norm": 100}
 SHORT, LONG = {"epochs": 60}, {"epochs": 200}
 CRITIC = {"method.critic_lr": 1e-2}
 AHEAD = {"rollout.asynchronous": "true", "m_importance_cap": 2}
+MERGED = {"lora.rank": 16, "precision": "bf16", "rollout.merge_adapter": "true", "m_importance_cap": 2}
 CENTRED = {"judge.options.less": 0.65}
 """A constant changes no optimum; where nothing is subtracted from the reward, it only adds noise."""
 
@@ -116,6 +117,7 @@ AT_THE_OPTIMUM = {
     "reinforce++_baseline, KL in the reward": ("reinforce++_baseline", 1, {**SHORT, "m_kl_loss": "reward"}),
     "grpo, k2": ("grpo", 1, {**SHORT, "m_scale": "none", "m_kl_loss": "k2"}),
     "grpo, sampled one rollout ahead": ("grpo", 1, {**SHORT, "m_scale": "none", "m_kl_loss": "k2", **AHEAD}),
+    "grpo, merged adapter in bf16": ("grpo", 1, {**SHORT, "m_scale": "none", "m_kl_loss": "k2", **MERGED}),
     "grpo, k3_is": ("grpo", 1, {**SHORT, "m_scale": "none", "m_kl_loss": "k3_is"}),
 }
 

@@ -85,6 +85,7 @@ def test_with_a_response_that_cannot_be_scored_a_rollout_teaches_what_it_would_w
             if "critic.head" in key or "value_head" in key:
                 torch.nn.init.normal_(p, std=0.3)
 
+    base = (*base, "skip_zero_gradients=false", "metric_sample=1")  # so that all per-token values can be compared
     with small.opened(place, tmp_path / "four", name, *base, "rollout.n=4") as run:
         moved(run)
         drawn = run.sampler.sample

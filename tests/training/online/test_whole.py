@@ -91,6 +91,7 @@ def test_no_cut_of_a_step_changes_the_gradient(weigh: str, cut: str, place: Path
         f"method.loss_average={weigh}",
         f"method.missing_eos={cut}",
         "method.kl=0.2",
+        "method.old_logprobs=recomputed",
         f"reference={other}",
     )
     with small.opened(place, tmp_path / "run", "grpo", *more, "prompts_per_step=3", "rollout.n=4") as run:

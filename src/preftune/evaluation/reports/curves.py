@@ -177,6 +177,14 @@ ONLINE_CURVES = (
         ("repetition",), "Repetition", "Share of four-token phrases that occur earlier in the same response.", main=True
     ),
     CurveSpec(("loss",), "Loss", "In reinforcement learning its value does not show progress."),
+    _rollout_curve(
+        ("skipped_responses",), "Responses without a gradient", "They are left out of the forward and backward pass."
+    ),
+    _rollout_curve(
+        ("metric_sample",),
+        "Sample for estimated metrics",
+        "KL, entropy and reference perplexity are estimates: the reference model read only this many responses.",
+    ),
     CurveSpec(("kl",), "KL to the reference, per token", "", "nats"),
     _rollout_curve(("kl_response_k3",), "KL per response, k3 estimate", "", "nats"),
     _rollout_curve(("policy_perplexity",), "Perplexity under the policy"),

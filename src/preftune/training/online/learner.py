@@ -20,8 +20,14 @@ from preftune.models.comparison import Predictions, TopTokens, compare_with_teac
 from preftune.models.policy import LanguageModel, RewardModel, token_logprobs_and_entropy
 from preftune.models.scoring import Scoring
 from preftune.training.learner import Interrupted, Learner, StepResult, move_outputs
-from preftune.training.online.rollout import split_by_lengths
-from preftune.training.online.selection import HAS_GRADIENT, add_response_values, get_stored_weights, split_step
+from preftune.training.online.rollout import split_by_lengths, with_token_values
+from preftune.training.online.selection import (
+    HAS_GRADIENT,
+    add_response_values,
+    awaits_old_logprobs,
+    get_stored_weights,
+    split_step,
+)
 
 TrainedPart = Literal["all", "critic"]
 RESPONSE_INDEX = "response_index"
@@ -166,19 +172,16 @@ class OnlineLearner(Learner):
     ) -> tuple[StepResult, list[TokenizedRecord]]:
         """Take the first step on a rollout. Also return the records with its forward pass as `old_logprobs`.
 
-        Responses that the step did not read keep their values.
+        They are 0 for responses that the step did not read.
         """
         size = len(records[0].responses)
-        numbered = []
-        for record in add_response_values(records, RESPONSE_INDEX, np.arange(len(records) * size).reshape(-1, size)):
-            token_values = {name: values for name, values in record.token_values.items() if name != "old_logprobs"}
-            numbered.append(replace(record, token_values=token_values))
+        numbered = add_response_values(records, RESPONSE_INDEX, np.arange(len(records) * size).reshape(-1, size))
         self._collected = []
         step = self.step(numbered, index, should_stop)
         known = {i: values for part in self.world.gather(self._split_collected()) for i, values in part.items()}
         completed = []
         for g, record in enumerate(records):
-            old = tuple(known.get(g * size + n, values) for n, values in enumerate(record.token_values["old_logprobs"]))
+            old = tuple(known.get(g * size + n, np.zeros(record.loss_tokens(n))) for n in range(size))
             completed.append(replace(record, token_values={**record.token_values, "old_logprobs": old}))
         return step, completed
 
@@ -196,6 +199,8 @@ class OnlineLearner(Learner):
     ) -> Iterator[tuple[Tensor, Metrics]]:
         """Yield the losses on the rollout's records, then those on the pretraining text."""
         self.trained = "critic" if index < self.critic_warmup else "all"
+        if awaits_old_logprobs(records):
+            records = with_token_values(records, drop=["old_logprobs"])
         if HAS_GRADIENT in records[0].token_values:
             yield from self._compute_selected_losses(records, should_stop)
         else:

@@ -1,7 +1,8 @@
 """The forward passes between sampling and training: old and reference log-probabilities, and the critic's values.
 
 What the advantages read is computed first, for all responses. The rest waits until the advantages show which responses
-are trained on. The first step's own forward pass gives its old log-probabilities. What was not computed is NaN.
+are trained on. The first step's own forward pass gives its old log-probabilities.
+Those of responses that nothing reads are 0.
 """
 
 from __future__ import annotations
@@ -89,11 +90,11 @@ class RolloutPasses:
         first_pass = self._first_pass(records)
         if self._lacks_reference(records):
             records = self._add_reference(records, selection, first_pass)
-        # A single step on all responses reports the KL itself, and no later step needs its log-probabilities.
-        needs_old = len(self.groups) > 1 or selection.leaves_out or self._truncation_hides_kl
-        if OLD in records[0].token_values or not needs_old:
+        if OLD in records[0].token_values or len(self.groups) == 1:
             return list(records)
-        records = add_response_values(records, OLD, np.full(selection.trained.shape, np.nan))
+        placeholders = np.zeros(selection.trained.shape)
+        placeholders[list(first_pass[0])] = np.nan
+        records = add_response_values(records, OLD, placeholders)
         actor = self.learner.actor.eval()
         return self._measure_responses(records, selection.metric_weights > 0, first_pass[1:], OLD, actor)
 
@@ -104,7 +105,7 @@ class RolloutPasses:
         wanted = selection.reference_weights > 0
         # A KL term in the loss is exactly 0 at the start only if the batches are packed as in the step.
         masks = [wanted] if selection.samples_reference else [selection.trained, wanted & ~selection.trained]
-        measured = add_response_values(records, REFERENCE, np.full(wanted.shape, np.nan))
+        measured = add_response_values(records, REFERENCE, np.zeros(wanted.shape))
         for mask in masks:
             measured = self._measure_responses(measured, mask, groups, REFERENCE, self._reference)
         return measured
@@ -121,16 +122,12 @@ class RolloutPasses:
         return self.policy_gradient.kl_in_reward(self.config.method) and self.learner.coefficients["kl"] > 0
 
     @property
-    def _truncation_hides_kl(self) -> bool:
-        return self.truncated and self._reference is not None
-
-    @property
     def _recomputes_all(self) -> bool:
         """Whether the policy reads all responses before the advantages are computed."""
         mode = self.config.method.old_logprobs
         if mode != "auto":
             return bool(mode == "recomputed")
-        needs_old = len(self.groups) > 1 or self._truncation_hides_kl
+        needs_old = len(self.groups) > 1 or (self.truncated and self._reference is not None)
         runs_anyway = self.learner.actor.value_head is not None
         read_early = self.has_callbacks or not self.policy_gradient.has_standard_advantages
         return self._has_kl_in_reward or (needs_old and (read_early or runs_anyway))
@@ -169,9 +166,3 @@ class RolloutPasses:
                 arrays[n] = values
             changed[g] = replace(records[g], token_values={**records[g].token_values, name: tuple(arrays)})
         return changed
-
-
-def awaits_old_logprobs(records: Sequence[TokenizedRecord]) -> bool:
-    """Return whether the old log-probabilities of these records are left to their first step."""
-    arrays = [values for record in records for values in record.token_values.get(OLD, ())]
-    return bool(arrays) and all(np.isnan(values).all() for values in arrays)

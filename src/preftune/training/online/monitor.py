@@ -41,8 +41,8 @@ def compute_rollout_metrics(
 ) -> Metrics:
     """Compute all metrics of a rollout except timings.
 
-    If the old log-probabilities are the sampler's, the first step measures the KL instead. `compare_sampler` adds the
-    mismatch between the sampler's and the policy's log-probabilities.
+    Without old and reference log-probabilities, the KL is left to `compute_reference_metrics`. `compare_sampler` adds
+    the mismatch between the sampler's and the policy's log-probabilities.
     """
     metrics = compute_score_metrics(np.stack([record.scores for record in records]))
     for name in records[0].ratings:
@@ -71,8 +71,8 @@ def compute_reference_metrics(records: Sequence[TokenizedRecord]) -> Metrics:
     if "reference_logprobs" not in known:
         return {}
     weights = _get_token_weights(records, REFERENCE_WEIGHTS)
-    reference = pad_token_values(records, "reference_logprobs").where(weights > 0, 0.0)
-    logprobs = pad_token_values(records, "old_logprobs").where(weights > 0, 0.0) if "old_logprobs" in known else None
+    reference = pad_token_values(records, "reference_logprobs")
+    logprobs = pad_token_values(records, "old_logprobs") if "old_logprobs" in known else None
     if logprobs is None or logprobs.isnan().any():
         metrics = compute_kl_metrics(reference, reference, weights, kl=False)
     else:
@@ -83,7 +83,7 @@ def compute_reference_metrics(records: Sequence[TokenizedRecord]) -> Metrics:
 def compute_policy_perplexity(records: Sequence[TokenizedRecord]) -> Metrics:
     """Compute the policy's perplexity from the old log-probabilities of the responses that it read."""
     weights = _get_token_weights(records, METRIC_WEIGHTS)
-    return compute_kl_metrics(pad_token_values(records, "old_logprobs").where(weights > 0, 0.0), None, weights)
+    return compute_kl_metrics(pad_token_values(records, "old_logprobs"), None, weights)
 
 
 def _get_token_weights(records: Sequence[TokenizedRecord], name: str) -> Tensor:

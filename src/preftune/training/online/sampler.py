@@ -232,7 +232,8 @@ class RolloutSampler:
             engine = self.server.engine(policy, step)
         else:
             size = choose_cache_bytes(self.config.rollout.cache_gb, policy.backbone.device)
-            engine = LocalEngine(policy, self.tokenizer.turn_ends, self.tokenizer.decode, size)
+            merge = self.config.rollout.merge_adapter
+            engine = LocalEngine(policy, self.tokenizer.turn_ends, self.tokenizer.decode, size, merge_adapter=merge)
         return self._with_environment(engine, examples)
 
     def _with_environment(self, engine: Sampler, examples: Sequence[Example]) -> Sampler:

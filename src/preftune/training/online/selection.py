@@ -50,14 +50,9 @@ class ResponseSelection:
         """Whether some metric does not cover all responses."""
         return not self.reference_weights.all()
 
-    @property
-    def leaves_out(self) -> bool:
-        """Whether any pass leaves out a response."""
-        return self.is_estimate or not self.trained.all()
-
     def mark(self, records: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
         """Store the selection in the records, unless it leaves nothing out."""
-        if not self.leaves_out:
+        if self.trained.all() and not self.is_estimate:
             return list(records)
         records = add_response_values(records, HAS_GRADIENT, self.trained)
         records = add_response_values(records, METRIC_WEIGHTS, self.metric_weights)
@@ -128,17 +123,9 @@ def get_stored_weights(records: Sequence[TokenizedRecord], totals: StepTotals) -
 
 
 def _with_loss_weights(record: TokenizedRecord, weights: np.ndarray) -> TokenizedRecord:
-    """Add the loss weights. Log-probabilities that were not computed become 0: NaN would spread despite weight 0."""
-    token_values = dict(record.token_values)
-    for name in token_values.keys() & {"old_logprobs", "reference_logprobs"}:
-        arrays = zip(token_values[name], token_values[_WEIGHTS_OF[name]], strict=True)
-        token_values[name] = tuple(np.where(known > 0, values, 0.0) for values, known in arrays)
     lengths = [record.loss_tokens(n) for n in range(len(record.responses))]
-    token_values[LOSS_WEIGHTS] = tuple(np.split(weights, np.cumsum(lengths)[:-1]))
-    return replace(record, token_values=token_values)
-
-
-_WEIGHTS_OF = {"old_logprobs": METRIC_WEIGHTS, "reference_logprobs": REFERENCE_WEIGHTS}
+    per_response = tuple(np.split(weights, np.cumsum(lengths)[:-1]))
+    return replace(record, token_values={**record.token_values, LOSS_WEIGHTS: per_response})
 
 
 def keep_responses(records: Sequence[TokenizedRecord], mask: np.ndarray) -> dict[int, TokenizedRecord]:
@@ -158,3 +145,9 @@ def add_response_values(records: Sequence[TokenizedRecord], name: str, values: n
 def get_response_values(records: Sequence[TokenizedRecord], name: str) -> np.ndarray:
     """Return the [G, N] non-negative values that `add_response_values` added; 0 for a response without tokens."""
     return np.array([[values.max(initial=0.0) for values in record.token_values[name]] for record in records])
+
+
+def awaits_old_logprobs(records: Sequence[TokenizedRecord]) -> bool:
+    """Return whether the old log-probabilities of these records are NaN, which leaves them to the first step."""
+    arrays = [values for record in records for values in record.token_values.get("old_logprobs", ())]
+    return bool(arrays) and all(np.isnan(values).all() for values in arrays)

@@ -45,10 +45,11 @@ from preftune.training.online.continuous import ContinuousSampler
 from preftune.training.online.evaluate import evaluate_policy
 from preftune.training.online.judge import GreedyBaseline, JudgeSet, RolloutScorer, get_score_array
 from preftune.training.online.learner import OnlineLearner
-from preftune.training.online.logprobs import RolloutPasses, awaits_old_logprobs
+from preftune.training.online.logprobs import RolloutPasses
 from preftune.training.online.phase import OnlineState, PromptOrder, RolloutCollector
 from preftune.training.online.rollout import Rollout, RolloutFiles, get_longest_turn_lengths, with_token_values
 from preftune.training.online.sampler import RolloutRequest, RolloutSampler
+from preftune.training.online.selection import awaits_old_logprobs
 from preftune.training.reference import MovingReference
 from preftune.utils.durable import explain_io_errors, failpoint, write_atomically
 
@@ -258,7 +259,7 @@ class OnlineSteps:
             metrics |= monitor.compute_reference_metrics(records)
         drop = ["segment_rewards"]
         settings = self.config.method
-        if settings.old_logprobs == "auto" and len(passes.groups) == 1 and not awaits_old_logprobs(records):
+        if settings.old_logprobs == "auto" and len(passes.groups) == 1:
             drop.append("old_logprobs")  # the step computes them itself
         if self.sampler.sampling.changes_distribution and settings.importance_cap is None:
             drop.append("sampler_logprobs")
@@ -306,7 +307,8 @@ class OnlineSteps:
         records = [rollout.records[i] for i in group]
         index = self.phase.began + self.phase.made
         should_stop = partial(self.job.should_stop, "step")
-        if self.phase.made or not awaits_old_logprobs(records):
+        lacks_kl = "reference_logprobs" in records[0].token_values and "kl_response" not in rollout.metrics
+        if self.phase.made or not (lacks_kl or awaits_old_logprobs(records)):
             return self.learner.step(records, index, should_stop)
         step, completed = self.learner.step_and_collect_logprobs(records, index, should_stop)
         for i, record in zip(group, completed, strict=True):
