@@ -39,7 +39,10 @@ def format_progress(step: MetricValues, held_out: MetricValues) -> str:
     """
     if "prompts_drawn" in step:
         equal_scores = ["equal_scores"] if step.get("equal_scores") else []
-        return _format_metrics(step, "score", *equal_scores, "teacher_gap", "kl_response")
+        kl = _format_metrics(step, "kl_response")
+        if kl and "metric_sample" in step:
+            kl = t("{figure} (estimated)", kl)
+        return listed(filter(None, (_format_metrics(step, "score", *equal_scores, "teacher_gap"), kl)))
     if "accuracy" in held_out:
         return listed(
             [t("held-out {figures}", _format_metrics(held_out, "accuracy", "margin")), _format_metrics(step, "loss")]

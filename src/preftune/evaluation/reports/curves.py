@@ -38,6 +38,8 @@ UNCHARTED_KEYS = {
     "data_gain_prompts",
 }
 """Keys that get no separate chart."""
+REFERENCE_METRICS = ("kl", "kl_response", "kl_response_k3", "reference_perplexity")
+"""The metrics of online methods that need the reference model."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,11 +182,7 @@ ONLINE_CURVES = (
     _rollout_curve(
         ("skipped_responses",), "Responses without a gradient", "They are left out of the forward and backward pass."
     ),
-    _rollout_curve(
-        ("metric_sample",),
-        "Sample for estimated metrics",
-        "KL, entropy and reference perplexity are estimates: the reference model read only this many responses.",
-    ),
+    _rollout_curve(("metric_sample",), "Responses behind the estimated metrics"),
     CurveSpec(("kl",), "KL to the reference, per token", "", "nats"),
     _rollout_curve(("kl_response_k3",), "KL per response, k3 estimate", "", "nats"),
     _rollout_curve(("policy_perplexity",), "Perplexity under the policy"),
@@ -223,8 +221,22 @@ def render_metric_charts(rows: Sequence[MetricsRow], run: str) -> list[CurveChar
     charts = [] if online else _round_charts(rows, run)
     for curve in curves:
         if lines := list(_curve_series(curve, rows)):
-            charts.append(CurveChart(t(curve.title), t(curve.explain), _render_curve(curve, lines, run), curve.main))
+            charts.append(
+                CurveChart(t(curve.title), _explain_curve(curve, rows), _render_curve(curve, lines, run), curve.main)
+            )
     return charts
+
+
+def _explain_curve(curve: CurveSpec, rows: Sequence[MetricsRow]) -> str:
+    """Return a chart's explanation, which says if its values are estimates."""
+    sampled_rows = [row for row in rows if "metric_sample" in row]
+    if curve.metrics == ("entropy",):  # the update's own pass gives it for the responses that are not skipped
+        is_estimate = any(row.get("skipped_responses") for row in sampled_rows)
+    else:
+        is_estimate = bool(sampled_rows) and curve.metrics[0] in REFERENCE_METRICS
+    if not is_estimate:
+        return t(curve.explain)
+    return f"{t(curve.explain)} {t('Estimated from a sample of the responses.')}".strip()
 
 
 def is_smoothed(rows: Sequence[MetricsRow]) -> bool:

@@ -376,7 +376,7 @@ class OnlineSteps:
         parts += describe_extraction_shares(metrics)
         if metrics.get("equal_scores"):
             parts.append(t("{share:.0%} of the prompts with the same score for all responses", metrics["equal_scores"]))
-        kl_line = "KL {n:.3f} (estimated from a sample)" if "metric_sample" in metrics else "KL {n:.3f}"
+        kl_line = "KL {n:.3f} (estimated)" if "metric_sample" in metrics else "KL {n:.3f}"
         for line, name in (("gold {n:.3f}", "gold"), (kl_line, "kl_response")):
             if math.isfinite(metrics.get(name, math.nan)):
                 parts.append(t(line, metrics[name]))
