@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
-from preftune.data.packing.calls import require_parsable_tool_calls
+from preftune.data.packing.calls import ParsedToolCall, require_parsable_tool_calls
 from preftune.data.packing.chat import DECODE_CONTEXT_TOKENS, ChatTokenizer
 from preftune.data.packing.template import Tools
 from preftune.data.packing.template_kwargs import TemplateKwargs, require_used_kwargs
 from preftune.data.records import Message
+from preftune.errors import UserError
+from preftune.language import t
 from preftune.models.load import load_tokenizer, locate_model
 from preftune.models.open import open_policy
 from preftune.models.policy import LanguageModel
-from preftune.sampling.engine import LocalEngine
+from preftune.sampling.constrained import GrammarMask
+from preftune.sampling.request_logits import RequestEngine, ResponseProcessor
 from preftune.sampling.samples import Sample
 from preftune.sampling.sampling import SamplingParams, find_stop_string
 from preftune.text import strip_partial_character
@@ -33,13 +36,15 @@ class ChatReply:
     cut: bool
     prompt_tokens: int
     tokens: int
+    calls: list[ParsedToolCall] | None = None
+    """The tool calls of a constrained reply, which are not in `text`. Other replies have theirs in the text."""
 
 
 class ReplyStream:
     """Turns the tokens that `engine` samples for `prompt_ids` into text, and passes it to `write` in pieces.
 
     The prompt is a conversation, or a text to continue. A reply to a conversation has the format of
-    `ChatTokenizer.decode_response`.
+    `ChatTokenizer.decode_response`. `compile_grammar` maps the prompt's ids to a mask for constrained decoding.
     """
 
     def __init__(
@@ -52,6 +57,8 @@ class ReplyStream:
         *,
         tools: Tools = (),
         chat_template_kwargs: TemplateKwargs | None = None,
+        penalties: ResponseProcessor | None = None,
+        compile_grammar: Callable[[Sequence[int]], GrammarMask] | None = None,
     ) -> None:
         self.prompt_ids = _encode_prompt(tokenizer, prompt, tools, chat_template_kwargs)
         self.sampling = sampling
@@ -59,7 +66,11 @@ class ReplyStream:
         if sampling.max_new_tokens == UNLIMITED_TOKENS and len(self.prompt_ids) < rope_limit:
             # A longer reply would switch the RoPE frequencies, and so change how the prompt is encoded.
             self.sampling = replace(sampling, max_new_tokens=rope_limit - len(self.prompt_ids))
-        self.engine = LocalEngine(policy, tokenizer.turn_ends, self._decode, on_token=self._add_token)
+        self._grammar = compile_grammar(self.prompt_ids) if compile_grammar else None
+        processors = [processor for processor in (penalties, self._grammar) if processor is not None]
+        self.engine = RequestEngine(
+            policy, tokenizer.turn_ends, self._decode, on_token=self._add_token, processors=processors
+        )
         self._tokenizer = tokenizer
         self._write = write
         self._continues = isinstance(prompt, str)
@@ -70,15 +81,24 @@ class ReplyStream:
         self._written = ""
 
     def finish(self, sample: Sample | None) -> ChatReply:
-        """Write the rest of the text, and return the reply. `sample` is None if generation was cancelled."""
+        """Write the rest of the text, and return the reply. `sample` is None if generation was cancelled.
+
+        Raises UserError if a constrained reply could not follow its grammar.
+        """
         if sample is None:
             return ChatReply(self._written, True, len(self.prompt_ids), len(self._ids))
+        ids, calls = sample.ids, None
+        if self._grammar is not None:
+            if self._grammar.failure:
+                raise UserError(t("the schema cannot be enforced: {reason}", self._grammar.failure))
+            text_tokens, calls = self._grammar.split_calls(self._tokenizer, ids)
+            ids = ids[:text_tokens]
         if self._continues:
-            text = strip_partial_character(self._decode(sample.ids)[: sample.text_end])
+            text = strip_partial_character(self._decode(ids)[: sample.text_end])
         else:
-            text = self._tokenizer.decode_response(self.prompt_ids, sample.ids, sample.text_end, tools=self._tools)
+            text = self._tokenizer.decode_response(self.prompt_ids, ids, sample.text_end, tools=self._tools)
         self._write_up_to(text)
-        return ChatReply(text, sample.finish == "length", len(self.prompt_ids), len(sample.ids))
+        return ChatReply(text, sample.finish == "length", len(self.prompt_ids), len(sample.ids), calls)
 
     def _decode(self, ids: Sequence[int]) -> str:
         if not self._continues:

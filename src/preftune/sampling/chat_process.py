@@ -2,10 +2,12 @@
 
 Each line on stdin is a JSON request with an `id`, the name of a `model` and a `prompt` (a conversation, or a text to
 continue). Without a prompt the model is only loaded, and `{"cancel": id}` cancels a request. Requests to one model are
-batched, and models take turns step by step.
+batched, and models take turns step by step. A request may have the fields of `SamplingParams`, `tools`, the two
+penalties, and a `constraint` with the fields of `OutputConstraint`.
 
 Each line on stdout has a request's `id`, and what it is `waiting` for, its `text` so far, or an `error`. Its last line
-has `cut` or `error`. The process exits when it has been idle for a while, or when stdin closes.
+has `cut` or `error`. The process exits when stdin closes, or when it has been idle for a while and no request asked to
+`keep_loaded` its model.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
+from functools import cached_property, partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -26,6 +29,10 @@ from preftune.data.records import Message
 from preftune.errors import UserError, as_user_error
 from preftune.sampling.batching import MAX_BATCH_SIZE, BatchedRequest, ContinuousBatcher
 from preftune.sampling.chat import IDLE_SECONDS, UNLIMITED_TOKENS, ReplyStream, load_chat_model
+from preftune.sampling.constrained import GrammarCompiler, has_native_tools
+from preftune.sampling.grammar import OutputConstraint
+from preftune.sampling.prompted_tools import describe_schema_in_prompt, describe_tools_in_prompt
+from preftune.sampling.request_logits import apply_penalties
 from preftune.sampling.sampling import SamplingParams
 
 _SAMPLING_FIELDS = {setting.name for setting in fields(SamplingParams)}
@@ -39,6 +46,10 @@ class _LoadedModel:
     replies: dict[BatchedRequest, tuple[int, ReplyStream]] = field(default_factory=dict)
     """The id and the reply of each request in progress."""
 
+    @cached_property
+    def grammars(self) -> GrammarCompiler:
+        return GrammarCompiler(self.tokenizer)
+
 
 class InferenceWorker:
     """Loads models on demand, and generates their replies. `send` takes the fields of an output line."""
@@ -48,6 +59,7 @@ class InferenceWorker:
         self._inbox: SimpleQueue[dict[str, Any] | None] = SimpleQueue()
         self._models: dict[str, _LoadedModel] = {}
         self._cancelled: dict[int, threading.Event] = {}
+        self._kept_loaded: set[str] = set()
 
     def receive(self, request: dict[str, Any] | None) -> None:
         """Take a request from another thread. None ends `run`."""
@@ -70,7 +82,7 @@ class InferenceWorker:
                     self._step(name)
                 continue
             try:
-                request = self._inbox.get(timeout=IDLE_SECONDS)
+                request = self._inbox.get(timeout=None if self._kept_loaded else IDLE_SECONDS)
             except Empty:
                 return
             if request is None:
@@ -85,7 +97,7 @@ class InferenceWorker:
             else:
                 self._finish(request["id"], text="", cut=False)
         except Exception as error:  # one request's fault must not end the others
-            self._finish(request["id"], error=_describe_error(error))
+            self._fail(request["id"], error)
 
     def _get_or_load_model(self, request: dict[str, Any]) -> _LoadedModel:
         """Return the requested model, loading it if needed, and unload idle models."""
@@ -93,23 +105,20 @@ class InferenceWorker:
         now = time.monotonic()
         for other in [*self._models]:
             is_idle = not self._models[other].batcher.is_busy and now - self._models[other].last_used > IDLE_SECONDS
-            if is_idle and other != name:
+            if is_idle and other != name and other not in self._kept_loaded:
                 self._models.pop(other).batcher.close()
         if name not in self._models:
             self._send(id=request["id"], waiting="load")
             policy, tokenizer = load_chat_model(name)
             batcher = ContinuousBatcher(policy, max_batch_size=request.get("max_batch_size") or MAX_BATCH_SIZE)
             self._models[name] = _LoadedModel(batcher, tokenizer)
+        if request.get("keep_loaded"):
+            self._kept_loaded.add(name)
         self._models[name].last_used = time.monotonic()
         return self._models[name]
 
     def _submit(self, request: dict[str, Any], model: _LoadedModel) -> None:
         request_id = request["id"]
-        prompt = request["prompt"]
-        if not isinstance(prompt, str):
-            prompt = [Message(turn.pop("role"), turn.pop("content"), turn) for turn in prompt]
-        settings = {key: request[key] for key in _SAMPLING_FIELDS & request.keys()}
-        settings = {"max_new_tokens": UNLIMITED_TOKENS, **settings, "stop": tuple(request.get("stop", ()))}
         so_far = ""
 
         def write(piece: str) -> None:
@@ -119,20 +128,16 @@ class InferenceWorker:
                 self._send(id=request_id, text=so_far)
 
         batcher = model.batcher
-        sampling = SamplingParams(**settings)
-        reply = ReplyStream(
-            batcher.model,
-            model.tokenizer,
-            prompt,
-            sampling,
-            write,
-            tools=request.get("tools", ()),
-            chat_template_kwargs=request.get("chat_template_kwargs"),
-        )
+        reply = _open_reply(request, model, write)
         number = request.get("number", 0)
         cancelled = self._cancelled[request_id]
         batched = BatchedRequest(reply.engine, reply.prompt_ids, reply.sampling, request["seed"], number, cancelled)
-        batcher.submit(batched)
+        try:
+            batcher.submit(batched)
+        except UserError as error:
+            is_too_long = len(reply.prompt_ids) > 0  # the only other fault is an empty prompt
+            self._finish(request_id, error=str(error), code="context_length_exceeded" if is_too_long else None)
+            return
         model.replies[batched] = (request_id, reply)
         self._send(id=request_id, waiting="turn" if len(model.replies) > batcher.max_batch_size else "read")
 
@@ -141,17 +146,55 @@ class InferenceWorker:
         try:
             for batched, sample in model.batcher.step():
                 request_id, reply = model.replies[batched]
-                self._finish(request_id, **asdict(reply.finish(sample)))
+                try:
+                    self._finish(request_id, **asdict(reply.finish(sample)))
+                except UserError as error:
+                    self._fail(request_id, error)
                 del model.replies[batched]
         except Exception as error:  # most likely out of memory; the next request loads the model again
             self._models.pop(name).batcher.close()
             for request_id, _ in model.replies.values():
-                self._finish(request_id, error=_describe_error(error))
+                self._fail(request_id, error)
         model.last_used = time.monotonic()
 
     def _finish(self, request_id: int, **content: Any) -> None:
         self._cancelled.pop(request_id, None)
         self._send(id=request_id, **content)
+
+    def _fail(self, request_id: int, error: Exception) -> None:
+        where = error.where if isinstance(error, UserError) else ""
+        self._finish(request_id, error=_describe_error(error), where=where)
+
+
+def _open_reply(request: dict[str, Any], model: _LoadedModel, write: Callable[[str], None]) -> ReplyStream:
+    """Build a request's prompt, sampling parameters and logits processors."""
+    settings = {key: request[key] for key in _SAMPLING_FIELDS & request.keys()}
+    settings = {"max_new_tokens": UNLIMITED_TOKENS, **settings, "stop": tuple(request.get("stop", ()))}
+    prompt = request["prompt"]
+    tools = request.get("tools", ())
+    constraint = OutputConstraint(**request["constraint"]) if request.get("constraint") else None
+    if not isinstance(prompt, str):
+        prompt = [Message(turn.pop("role"), turn.pop("content"), turn) for turn in prompt]
+        if constraint is not None and constraint.answer is not None:
+            prompt = describe_schema_in_prompt(prompt, constraint.answer)
+        has_calls = any("tool_calls" in turn.extra for turn in prompt)
+        if (tools or has_calls) and not has_native_tools(model.tokenizer):
+            prompt = describe_tools_in_prompt(prompt, tools)
+            if tools and constraint is None:  # the model was not trained on this format
+                constraint = OutputConstraint(functions=[tool["function"] for tool in tools])
+            tools = ()
+    penalties = {name: request.get(f"{name}_penalty") or 0.0 for name in ("frequency", "presence")}
+    return ReplyStream(
+        model.batcher.model,
+        model.tokenizer,
+        prompt,
+        SamplingParams(**settings),
+        write,
+        tools=tools,
+        chat_template_kwargs=request.get("chat_template_kwargs"),
+        penalties=partial(apply_penalties, **penalties) if any(penalties.values()) else None,
+        compile_grammar=partial(model.grammars.compile, constraint) if constraint else None,
+    )
 
 
 def _describe_error(error: Exception) -> str:
