@@ -17,12 +17,15 @@ from preftune.data.images import IMAGE_PLACEHOLDER, IMAGES, open_image
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.template_kwargs import TemplateKwargs
 from preftune.data.records import Message
-from preftune.data.retrieval import Retriever, get_context_sources, open_retriever
-from preftune.judges.groundedness import RESAMPLE_TEMPERATURE, ground_answer, open_groundedness_judge
+from preftune.data.retrieval import Retriever, open_retriever
+from preftune.judges.completion import CUT, Reply
+from preftune.judges.groundedness import prepare_checks
+from preftune.judges.groundedness.assistant import Assistant, FinalAnswer
+from preftune.judges.groundedness.layout import PromptLayout, Turns, choose_layout
 from preftune.judges.hallucination import print_notices
 from preftune.language import t
 from preftune.models.policy import LanguageModel
-from preftune.sampling.chat import ChatReply, load_chat_model, stream_reply
+from preftune.sampling.chat import load_chat_model, stream_reply
 from preftune.sampling.sampling import SamplingParams
 
 
@@ -34,6 +37,7 @@ class ChatSession:
     policy: LanguageModel
     tokenizer: ChatTokenizer
     turns: list[Message] = field(default_factory=list)
+    layout: PromptLayout = "system"
 
 
 def chat(
@@ -57,10 +61,10 @@ def chat(
         documents.build_index()
         for notice in documents.notices:
             console.print(notice, style="yellow", soft_wrap=True, markup=False)
-        print_notices(open_groundedness_judge().prepare([str(passage) for passage in documents.passages()]))
+        print_notices(prepare_checks(documents))
     for image in images:
         open_image(image)  # fail before the models are loaded
-    speakers = _open_sessions(models, console, chat_template_kwargs)
+    speakers = _open_sessions(models, console, chat_template_kwargs, has_documents=documents is not None)
     if sys.stdin.isatty():
         console.print("Write a message. An empty line starts a new conversation; Ctrl-D leaves.", style="dim")
     initial_turns = [Message("system", system)] if system.strip() else []
@@ -84,12 +88,13 @@ def chat(
 
 
 def _open_sessions(
-    models: Sequence[str], console: Console, chat_template_kwargs: TemplateKwargs | None
+    models: Sequence[str], console: Console, chat_template_kwargs: TemplateKwargs | None, *, has_documents: bool
 ) -> list[ChatSession]:
     speakers = []
     for name, model in zip(shorten_model_names(models), models, strict=True):
         with console.status(t("loading {name}", name)):
-            speakers.append(ChatSession(name, *load_chat_model(model, chat_template_kwargs)))
+            layout = choose_layout(model) if has_documents else "system"
+            speakers.append(ChatSession(name, *load_chat_model(model, chat_template_kwargs), layout=layout))
     return speakers
 
 
@@ -112,15 +117,10 @@ def _stream_replies(
     with display as writers:
         for speaker, write in zip(speakers, writers, strict=True):
             speaker.turns.append(message)
-            turns = documents.add_context(speaker.turns) if documents else speaker.turns
-            source_names |= dict.fromkeys(get_context_sources(turns[0]))
-            if documents:
-                reply = _sample_grounded_reply(speaker, turns, sampling, seed, documents)
-                write(reply.text)
-            else:
-                reply = stream_reply(speaker.policy, speaker.tokenizer, turns, sampling, seed, write)
-            speaker.turns.append(Message("assistant", reply.text))
-            truncated |= reply.cut
+            answer = _answer(speaker, sampling, seed, documents, write)
+            source_names |= dict.fromkeys(answer.sources)
+            speaker.turns.append(Message("assistant", answer.text))
+            truncated |= answer.why == CUT
     if source_names:
         Console(stderr=True).print(
             t("It has read: {documents}", ", ".join(source_names)), style="dim", soft_wrap=True, markup=False
@@ -128,22 +128,25 @@ def _stream_replies(
     return truncated
 
 
-def _sample_grounded_reply(
-    speaker: ChatSession, turns: Sequence[Message], sampling: SamplingParams, seed: int, documents: Retriever
-) -> ChatReply:
-    """Sample a reply that the passages in `turns` support, or return the fallback reply."""
-    replies = []
+def _answer(
+    speaker: ChatSession, sampling: SamplingParams, seed: int, documents: Retriever | None, write: Callable[[str], None]
+) -> FinalAnswer:
+    """Answer a model's conversation, and write the text as soon as it may be shown."""
 
-    def sample(attempt: int) -> str:
-        params = replace(sampling, temperature=RESAMPLE_TEMPERATURE) if attempt else sampling
-        replies.append(
-            stream_reply(speaker.policy, speaker.tokenizer, turns, params, seed, lambda _: None, number=attempt)
-        )
-        return replies[-1].text
+    def sample(prompt: Turns, temperature: float, attempt: int) -> list[Reply]:
+        turns = [Message(turn.pop("role"), turn.pop("content"), turn) for turn in map(dict, prompt)]
+        params = replace(sampling, temperature=temperature)
+        show = write if documents is None else lambda _: None
+        reply = stream_reply(speaker.policy, speaker.tokenizer, turns, params, seed, show, number=attempt)
+        return [Reply(reply.text, CUT if reply.cut else "")]
 
-    sent = ground_answer(documents, turns, sample(0), resample=sample)
-    print_notices(filter(None, [sent.notice]))
-    return replace(replies[-1], text=sent.text, cut=replies[-1].cut and sent.outcome != "fallback")
+    assistant = Assistant(documents, speaker.layout)
+    question = assistant.prepare([{**turn.extra, "role": turn.role, "content": turn.content} for turn in speaker.turns])
+    answer = assistant.answer(question, sample, sampling.temperature)
+    if answer.check is not None:
+        print_notices(filter(None, [answer.check.notice]))
+        write(answer.text)
+    return answer
 
 
 @contextmanager

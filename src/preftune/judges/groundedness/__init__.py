@@ -19,6 +19,7 @@ from preftune.judges.groundedness.judge import (
     GroundednessVerdict,
     open_groundedness_judge,
 )
+from preftune.judges.groundedness.relevance import RelevanceJudge, open_relevance_judge
 
 __all__ = [
     "MAX_RESAMPLES",
@@ -28,11 +29,13 @@ __all__ = [
     "GroundednessJudge",
     "GroundednessQuery",
     "GroundednessVerdict",
+    "RelevanceJudge",
     "compute_groundedness",
     "find_context_passages",
     "get_context_text",
     "ground_answer",
     "open_groundedness_judge",
+    "prepare_checks",
     "quotes_context",
     "replace_if_ungrounded",
 ]
@@ -54,7 +57,13 @@ class GroundedAnswer:
     passages: tuple[str, ...] = ()
     """The passages that support `text`."""
     notice: str = ""
-    """Says that the weaker check by word overlap was used. It is meant for the operator."""
+    """Says that a weaker check was used, or that one was left out. It is meant for the operator."""
+
+
+def prepare_checks(facts: Retriever) -> list[str]:
+    """Load the models that check answers from these documents, and return the notices for the operator."""
+    passages = [str(passage) for passage in facts.passages()]
+    return [*open_groundedness_judge().prepare(passages), *filter(None, [open_relevance_judge().prepare(passages)])]
 
 
 def ground_answer(
@@ -64,12 +73,14 @@ def ground_answer(
     *,
     resample: Callable[[int], str] | None = None,
     judge: GroundednessJudge | None = None,
+    relevance: RelevanceJudge | None = None,
 ) -> GroundedAnswer:
-    """Check an answer against the passages in `turns`. If it fails, resample it or return the fallback reply.
+    """Check an answer against the passages and the question in `turns`. If it fails, resample it or fall back.
 
     `resample(attempt)` returns a new answer; it is called with 1 to `MAX_RESAMPLES` until one passes.
     """
     judge = judge or open_groundedness_judge()
+    relevance = relevance or open_relevance_judge()
     example = Example(tuple(turns), ())
     passages = find_context_passages(example)
     fallback = facts.not_known(example.question)
@@ -79,13 +90,20 @@ def ground_answer(
         sentences = split_sentences(strip_reasoning(answer))
         answer = " ".join(sentence for sentence in sentences if sentence not in first.unsupported)
         verdict = judge.check(example.question, answer, passages, fallback)
+    questions = ["", "", *(turn.content for turn in turns if turn.role == "user")]
+
+    def passes(verdict: GroundednessVerdict) -> bool:
+        return verdict.is_grounded and not relevance.is_off_topic(example.question, verdict, questions[-2])
+
     attempt = 0
-    while resample and passages and not verdict.is_grounded and attempt < MAX_RESAMPLES:
+    while resample and passages and not passes(verdict) and attempt < MAX_RESAMPLES:
         attempt += 1
         answer = resample(attempt)
         verdict = judge.check(example.question, answer, passages, fallback)
     notice = first.notice or verdict.notice
-    if verdict.abstains or not verdict.is_grounded:
+    if verdict.passages and not notice:
+        notice = relevance.prepare(verdict.passages)
+    if verdict.abstains or not passes(verdict):
         return GroundedAnswer(fallback, "fallback", first, notice=notice)
     return GroundedAnswer(answer, "resampled" if attempt else "kept", first, verdict.passages, notice)
 

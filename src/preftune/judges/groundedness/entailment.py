@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, Protocol
 from preftune.errors import UserError
 from preftune.judges.client import ChatClient, parse_endpoint_url
 from preftune.judges.completion import strip_reasoning
+from preftune.text import is_chinese
 
 ENGLISH_MODEL = "MoritzLaurer/DeBERTa-v3-base-mnli-fever-anli"
 MULTILINGUAL_MODEL = "MoritzLaurer/mDeBERTa-v3-base-xnli-multilingual-nli-2mil7"
@@ -146,6 +147,11 @@ def detect_languages(*texts: str) -> set[str] | None:
         if confidence >= _MIN_LANGUAGE_CONFIDENCE and language != "zxx":  # zxx: no linguistic content
             languages.add(_STANDARD_LANGUAGES.get(language, language))
     return languages
+
+
+def is_english(*texts: str) -> bool:
+    """Return whether none of the texts is clearly in another language than English."""
+    return not any(map(is_chinese, texts)) and (detect_languages(*texts) or set()) <= {"en"}
 
 
 @cache
