@@ -167,7 +167,8 @@ def test_everything_of_the_project_reads_them(
     )
 
     chat = admin.post("/chat", data={"message": "How much is the Pico?"})
-    assert "249 euros" in chat.text and "answer 2 of" in chat.text, "both models were given the facts and the question"
+    assert "249 euros" in chat.text and "answer 2 of" not in chat.text, "the arena checks answers too"
+    assert "ask a colleague" in chat.text
 
 
 def test_who_tries_a_model_sees_what_it_read(
@@ -177,7 +178,10 @@ def test_who_tries_a_model_sees_what_it_read(
 
     class Reads(Model):
         def replies(self, turns: Any, temperature: float = 0.7) -> Any:
-            yield try_model.Reply(f"{self.name}: {turns[0]['content']}")
+            if self.name == "old":
+                yield try_model.Reply("It takes 99 days." if temperature == 0 else "A repair takes ten days.")
+            else:
+                yield try_model.Reply("The Pico is 249 euros." if "249" in turns[0]["content"] else "Ten days.")
 
     monkeypatch.setattr(
         try_model, "get_backend", lambda word: (word, Reads("new" if word.endswith("final") else "old"))
@@ -190,15 +194,13 @@ def test_who_tries_a_model_sees_what_it_read(
         ("shop.md", b"# Repairs\n\nA repair takes ten days.\n\n# Returns\n\n" + b"You can return boots. " * 30),
     )
     page = admin.post("/try", data={"run": "mine", "message": "How much is the Pico?"}).text
-    assert page.count("249 euros") >= 2 and page.count("Sources: prices.csv<") == 2
+    old, new = json.loads(remembered(page)["answers"])
+    assert "I don't know" in old["text"] and new["text"] == "The Pico is 249 euros."
+    assert page.count("Sources: prices.csv<") == 2
     page = admin.post("/try", data={**remembered(page), "message": "How many days does a repair take?"}).text
-    assert page.count("Sources: shop.md<") == 2 and "ten days" in page
-    invents = {
-        **remembered(page),
-        "answers": json.dumps([{"text": "It takes ten days."}, {"text": "It takes 99 days."}]),
-    }
-    page_after = admin.post("/try", data=invents).text
-    assert page_after.count("The documents do not support this answer") == 1
+    old, new = json.loads(remembered(page)["answers"])
+    assert (old["text"], old["withheld"]) == ("A repair takes ten days.", "It takes 99 days."), "as `serve` resamples"
+    assert page.count("Sources: shop.md<") == 2 and page.count("The documents do not support") == 1
     admin.post("/try/better", data={**remembered(page), "chosen": "1"})
     with engine.connect() as connection:
         prompt = connection.scalars(select(items.c.prompt)).one()

@@ -94,7 +94,9 @@ def test_answers_come_as_they_are_written(client: Callable[..., TestClient]) -> 
     lines = [
         json.loads(line) for line in admin.post("/try/words", data={"run": "mine", "message": "Hi"}).text.splitlines()
     ]
-    assert [line["side"] for line in lines] == [0, 0, 0, 1, 1, 1] and lines[1]["text"] == "old" and lines[-1]["cut"]
+    assert (
+        [line["side"] for line in lines] == [0, 0, 0, 0, 1, 1, 1, 1] and lines[1]["text"] == "old" and lines[-1]["cut"]
+    )
     assert lines[0] == {"side": 0, "waiting": "load"}
     failed = admin.post("/try/words", data={"run": "mine", "message": "fail"}).text
     assert json.loads(failed) == {"error": "the memory ran out"}

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
+from http.client import HTTPConnection
 from pathlib import Path
 
 import httpx
@@ -15,6 +17,7 @@ from preftune.serving.backends import get_backend, open_served_model
 from preftune.serving.server import create_api
 from tests.servers import nobody, serving
 from tests.serving.upstream import Upstream, chat, join_deltas, parse_events
+from tests.waiting import wait
 
 CHAT = "/v1/chat/completions"
 ANSWER = "<think>Hm.</think>Hello from\u2028theirs"
@@ -130,3 +133,42 @@ def test_the_apps_remote_model_streams_without_its_reasoning(upstream_url: str) 
     assert [reply.text for reply in model.replies(chat()["messages"])][::2] == ["Hello", "Hello from\u2028theirs"]
     with pytest.raises(UserError, match="in the middle"):
         list(model.replies(chat("break")["messages"]))
+
+
+def test_the_endpoint_decides_what_is_valid_and_gets_none_of_our_keys(api: TestClient, upstream: Upstream) -> None:
+    theirs = {"top_p": 0, "max_tokens": -1, "seed": "x", "response_format": {"type": "grammar"}}
+    api.post(CHAT, json=chat(**theirs, metadata={"regenerates": "id"}))
+    api.post(CHAT, json=chat(metadata={"regenerates": "id", "team": "a"}))
+    assert [body for body, _ in upstream.requests] == [
+        chat(model="theirs", **theirs),
+        chat(model="theirs", metadata={"team": "a"}),
+    ]
+    assert api.post(CHAT, json={"model": "ours"}).json()["error"]["param"] == "messages"
+
+
+@pytest.mark.parametrize("stream", [False, True])
+def test_an_error_keeps_the_code_that_clients_act_on(api: TestClient, stream: bool) -> None:
+    error = api.post(CHAT, json=chat("too long", stream=stream)).json()["error"]
+    assert (error["code"], error["param"], error["type"]) == ("context_length_exceeded", "messages", "tokens")
+
+
+def test_a_stream_is_complete_only_when_every_choice_is(api: TestClient) -> None:
+    assert "error" not in parse_events(api.post(CHAT, json=chat("no done", stream=True)).text)[-1]
+    assert "error" in parse_events(api.post(CHAT, json=chat("no done", stream=True, n=2)).text)[-1]
+
+
+def test_a_client_that_gives_up_ends_a_request_that_is_not_streamed(upstream_url: str, upstream: Upstream) -> None:
+    with serving(create_api({"ours": open_served_model(f"{upstream_url}#theirs")})) as address:
+        connection = HTTPConnection(address.removeprefix("http://"))
+        connection.request("POST", CHAT, json.dumps(chat("pause")), {"content-type": "application/json"})
+        wait(lambda: upstream.requests)
+        connection.close()
+        assert upstream.stream_ended.wait(60)
+
+
+def test_the_fallback_for_a_structured_answer_is_a_refusal(upstream_url: str, tmp_path: Path) -> None:
+    (tmp_path / "shop.md").write_text("You can return boots within 30 days.")
+    facts = Retriever(tmp_path / "shop.md")
+    with open_proxy(upstream_url, facts=facts) as api:
+        answer = api.post(CHAT, json=chat('say {"days": 45}', response_format={"type": "json_object"})).json()
+    assert answer["choices"][0]["message"] == {"role": "assistant", "content": None, "refusal": facts.not_known()}

@@ -185,9 +185,10 @@ def test_a_conversation_with_calls_reaches_the_model_as_templates_write_it() -> 
 @pytest.mark.parametrize(
     "setting",
     [
-        {"response_format": {"type": "json_object"}}, {"logprobs": True}, {"top_logprobs": 2}, {"frequency_penalty": 0.5},
-        {"presence_penalty": -1}, {"logit_bias": {"5": 9}}, {"tool_choice": "required", "tools": [WEATHER]}, {"reasoning_effort": "low"},
-        {"tools": [{**WEATHER, "function": {**WEATHER["function"], "strict": True}}]}, {"functions": [WEATHER["function"]]}, {"beam": 2},
+        {"response_format": {"type": "xml"}}, {"response_format": {"type": "json_schema"}}, {"logprobs": True}, {"top_logprobs": 2},
+        {"frequency_penalty": 2.5}, {"logit_bias": {"5": 9}}, {"tool_choice": "required"}, {"reasoning_effort": "low"},
+        {"tool_choice": {"type": "function", "function": {"name": "other"}}, "tools": [WEATHER]}, {"top_p": 0},
+        {"tools": [{"type": "function", "function": {"name": "f", "parameters": 3}}]}, {"functions": [WEATHER["function"]]}, {"beam": 2},
     ],
     ids=lambda setting: next(iter(setting)),
 )  # fmt: skip
@@ -233,12 +234,6 @@ def test_several_choices_are_different_draws_and_each_can_be_repeated(api: TestC
 def test_without_a_limit_an_answer_may_fill_the_context(api: TestClient) -> None:
     answer = ask(api, max_tokens=None)
     assert answer["usage"]["total_tokens"] == 256 or answer["choices"][0]["finish_reason"] == "stop"
-
-
-def test_tools_for_a_model_without_them_are_one_clear_error_also_for_a_stream(api: TestClient) -> None:
-    for stream in (False, True):
-        response = api.post("/v1/chat/completions", json={**HELLO, "tools": [WEATHER], "stream": stream})
-        assert response.status_code == 400 and "has no tools" in response.json()["error"]["message"]
 
 
 def test_mistakes_are_errors_as_clients_expect_them(api: TestClient) -> None:

@@ -30,6 +30,12 @@ class Upstream:
         said = str(body["messages"][-1]["content"])
         if said.isdigit():
             return JSONResponse({"error": {"message": f"no, {key}"}}, int(said), {"retry-after": "7"})
+        if said == "too long":
+            error = {"message": "Too long.", "type": "tokens", "param": "messages", "code": "context_length_exceeded"}
+            return JSONResponse({"error": error}, 400)
+        if said == "pause" and not body.get("stream"):
+            await request.receive()  # until the caller leaves
+            self.stream_ended.set()
         if said == "html":
             return HTMLResponse("<p>Welcome</p>")
         pieces = [piece.replace("MODEL", body["model"]) for piece in PIECES]
@@ -55,7 +61,8 @@ class Upstream:
                     await asyncio.sleep(0.01)
                 yield event({"content": piece})
             yield event({}, "stop")
-            yield "data: [DONE]\n\n"
+            if said != "no done":
+                yield "data: [DONE]\n\n"
         finally:
             self.stream_ended.set()
 

@@ -21,7 +21,8 @@ from preftune.feedback.documents import add_context_to_item
 from preftune.feedback.new_items import NO_ANSWER, Item
 from preftune.feedback.work import add_live_item, get_conversation_with_winner
 from preftune.judges.completion import CUT
-from preftune.serving.backends import ChatBackend, get_final_reply
+from preftune.judges.groundedness.assistant import FinalAnswer
+from preftune.serving.backends import DEFAULT_TEMPERATURE, ChatBackend, make_sampler, open_assistant
 
 MAX_MESSAGE_LENGTH = 4000
 """Maximum length of a message, in characters."""
@@ -66,9 +67,13 @@ def send_message(request: Request, person: Annotator, message: FormText = "", af
         turns = [*get_conversation_with_winner(engine, person.id, int(after)), *turns]
     names = [str(name) for name in np.random.default_rng().choice(sorted(speakers), 2, replace=False)]
     facts = get_project_documents(request)
-    prompt = facts.add_context_to_json(turns)[0] if facts else turns
+
+    def answer(backend: ChatBackend) -> FinalAnswer:
+        assistant = open_assistant(backend, facts)
+        return assistant.answer(assistant.prepare(turns), make_sampler(backend), DEFAULT_TEMPERATURE)
+
     with ThreadPoolExecutor(2) as threads:
-        futures = [threads.submit(get_final_reply, speakers[name], prompt) for name in names]
+        futures = [threads.submit(answer, speakers[name]) for name in names]
     errors = {name: future.exception() for name, future in zip(names, futures, strict=True)}
     failed = {name: getattr(error, "what", str(error)) for name, error in errors.items() if error is not None}
     if failed:

@@ -19,8 +19,8 @@ from preftune.errors import UserError
 from preftune.feedback.exchanges import Exchange, get_exchange, record_exchange
 from preftune.feedback.images import to_stored_prompt
 from preftune.judges.completion import CUT, Reply
-from preftune.judges.groundedness import RESAMPLE_TEMPERATURE, ground_answer
-from preftune.serving.backends import MAX_NEW_TOKENS, ChatBackend, Turns, Waiting, get_final_reply
+from preftune.judges.groundedness.assistant import FinalAnswer
+from preftune.serving.backends import MAX_NEW_TOKENS, ChatBackend, Turns, Waiting, make_sampler, open_assistant
 
 REGENERATE_TEMPERATURE = 0.8
 """First answers are greedy, as in the comparison. A regenerated one has to differ."""
@@ -64,42 +64,31 @@ def generate_answer(question: TeamQuestion) -> Generator[Reply | TeamAnswer, Non
 
     With documents, no text is yielded before the groundedness check has passed it.
     """
-    prompt: Turns = question.turns
-    sources: list[str] = []
-    if question.documents:
-        prompt, sources = question.documents.add_context_to_json(question.turns)
-    reply = Reply("")
-    for reply in question.backend.replies(prompt, question.temperature):
-        if question.documents and not isinstance(reply, Waiting):
+    assistant = open_assistant(question.backend, question.documents)
+    prepared = assistant.prepare(question.turns)
+    for update in assistant.stream(prepared, make_sampler(question.backend), question.temperature):
+        if isinstance(update, FinalAnswer):
+            answer = _to_team_answer(update, prepared.turns)
+            if question.record_in:
+                answer = replace(answer, id=_record_answer(question.record_in, question, prepared.turns, answer))
+            yield answer
+        elif question.documents and not isinstance(update, Waiting):
             yield Waiting("", doing="check")
         else:
-            yield reply
-    answer = TeamAnswer(reply.text, reply.why == CUT, tuple(sources))
-    if question.documents:
-        answer = _check_answer(answer, question.documents, question.backend, prompt)
-    if question.record_in:
-        answer = replace(answer, id=_record_answer(question.record_in, question, prompt, answer))
-    yield answer
+            yield update
 
 
-def _check_answer(answer: TeamAnswer, documents: Retriever, backend: ChatBackend, prompt: Turns) -> TeamAnswer:
-    was_cut = {answer.text.strip(): answer.cut}
-
-    def resample(attempt: int) -> str:
-        reply = get_final_reply(backend, prompt, RESAMPLE_TEMPERATURE)
-        was_cut[reply.text.strip()] = reply.why == CUT
-        return reply.text
-
-    messages = [message_with_context(turn) for turn in prompt]
-    checked = ground_answer(documents, messages, answer.text, resample=resample)
-    if checked.notice:
-        groundedness_notices.add(checked.notice)
-    text = checked.text.strip()
-    if checked.outcome == "fallback":
+def _to_team_answer(answer: FinalAnswer, prompt: Turns) -> TeamAnswer:
+    if answer.check is None:
+        return TeamAnswer(answer.text, answer.why == CUT)
+    if answer.check.notice:
+        groundedness_notices.add(answer.check.notice)
+    text = answer.text.strip()
+    if answer.is_fallback:
         return TeamAnswer(text, unanswered=True)
     stored = _to_stored_turns(prompt)
     excerpt = preview_evidence(stored, [text]) if find_copied_phrases(text, stored) else ""
-    return replace(answer, text=text, cut=was_cut.get(text, False), excerpt=excerpt)
+    return TeamAnswer(text, answer.why == CUT, answer.sources, excerpt)
 
 
 def _to_stored_turns(prompt: Turns) -> list[dict[str, Any]]:

@@ -22,8 +22,9 @@ from preftune.feedback.new_items import NO_ANSWER, Item
 from preftune.feedback.people import Person
 from preftune.feedback.work import add_live_item, reopen_assignment, submit_annotation
 from preftune.judges.completion import CUT, Reply
+from preftune.judges.groundedness.assistant import FinalAnswer
 from preftune.runs.directory import FINAL
-from preftune.serving.backends import ChatBackend, LocalModel, Waiting, get_backend, get_final_reply, grounded_answer
+from preftune.serving.backends import ChatBackend, LocalModel, Waiting, get_backend, make_sampler, open_assistant
 
 router = APIRouter(prefix="/try")
 
@@ -51,6 +52,8 @@ class ChatAnswer(BaseModel):
     cut: bool = False
     sources: list[str] = []
     """The documents that passages were retrieved from."""
+    withheld: str = ""
+    """The model's first answer, if it failed the checks against the documents."""
 
 
 _TURNS = TypeAdapter(list[ChatTurn])
@@ -171,11 +174,11 @@ def complete_conversation(request: Request, talk: Conversation, speakers: Sequen
     """Return the conversation with each model's answer, generating the answers if it has none yet."""
     if talk.answers:
         return talk
-    prompt, sources = _build_prompt(request, talk)
-    return replace(
-        talk,
-        answers=[_to_chat_answer(get_final_reply(backend, prompt, talk.temperature), sources) for backend in speakers],
-    )
+    answers = []
+    for backend in speakers:
+        *_, answer = _stream_answer(request, talk, backend)
+        answers.append(_to_chat_answer(answer))
+    return replace(talk, answers=answers)
 
 
 def stream_answers(request: Request, talk: Conversation, speakers: Callable[[], Sequence[ChatBackend]]) -> Response:
@@ -183,14 +186,12 @@ def stream_answers(request: Request, talk: Conversation, speakers: Callable[[], 
 
     def lines() -> Iterator[str]:
         try:
-            prompt, sources = _build_prompt(request, talk)
             for side, backend in enumerate(speakers()):
-                for update in backend.replies(prompt, talk.temperature):
+                for update in _stream_answer(request, talk, backend):
                     if isinstance(update, Waiting):
-                        line = {"waiting": update.doing}
-                    else:
-                        line = _to_chat_answer(update, sources).model_dump()
-                    yield json.dumps({"side": side, **line}) + "\n"
+                        yield json.dumps({"side": side, "waiting": update.doing}) + "\n"
+                    elif update.text or isinstance(update, FinalAnswer):
+                        yield json.dumps({"side": side, **_to_chat_answer(update).model_dump()}) + "\n"
         except UserError as error:
             yield json.dumps({"error": str(error)}) + "\n"
 
@@ -207,17 +208,12 @@ def _render_chat(request: Request, person: Person, talk: Conversation, saved: bo
         model_choices.model_title(request.app.state.runs, name)
         for name, _ in get_before_after_backends(request, talk.run)
     ]
-    facts = get_project_documents(request)
-    served_texts = [answer.text for answer in talk.answers]
-    if facts:  # show what `preftune serve` would send after its groundedness check
-        served_texts = [grounded_answer(facts, _build_prompt(request, talk)[0], text) for text in served_texts]
     return render_response(
         request,
         "try.html",
         person,
         talk=talk,
         names=names,
-        instead=served_texts,
         remembered={"run": talk.run, **serialize_conversation(talk)},
         saved=saved,
         longest=MAX_MESSAGE_LENGTH,
@@ -226,13 +222,16 @@ def _render_chat(request: Request, person: Person, talk: Conversation, saved: bo
     )
 
 
-def _build_prompt(request: Request, talk: Conversation) -> tuple[list[dict[str, str]], list[str]]:
-    """Return the model input, with the passages retrieved for the latest question, and their documents' names."""
-    facts = get_project_documents(request)
-    if facts:
-        return facts.add_context_to_json(talk.asked())
-    return talk.asked(), []
+def _stream_answer(request: Request, talk: Conversation, backend: ChatBackend) -> Iterator[Reply]:
+    """Yield a model's updates, then the answer that its users would get."""
+    assistant = open_assistant(backend, get_project_documents(request))
+    return assistant.stream(assistant.prepare(talk.asked()), make_sampler(backend), talk.temperature)
 
 
-def _to_chat_answer(model_reply: Reply, sources: list[str]) -> ChatAnswer:
-    return ChatAnswer(text=model_reply.text, cut=model_reply.why == CUT, sources=sources)
+def _to_chat_answer(reply: Reply) -> ChatAnswer:
+    answer = ChatAnswer(text=reply.text, cut=reply.why == CUT)
+    if isinstance(reply, FinalAnswer) and reply.check is not None:
+        answer.sources = list(reply.sources)
+        if reply.attempts[0].text != reply.text and not reply.check.verdict.abstains:
+            answer.withheld = reply.attempts[0].text
+    return answer

@@ -36,6 +36,7 @@ from preftune.sampling.request_logits import apply_penalties
 from preftune.sampling.sampling import SamplingParams
 
 _SAMPLING_FIELDS = {setting.name for setting in fields(SamplingParams)}
+_PARAMETERS = {*_SAMPLING_FIELDS, "tools", "response_format", "chat_template_kwargs"}
 
 
 @dataclass
@@ -163,7 +164,7 @@ class InferenceWorker:
 
     def _fail(self, request_id: int, error: Exception) -> None:
         where = error.where if isinstance(error, UserError) else ""
-        self._finish(request_id, error=_describe_error(error), where=where)
+        self._finish(request_id, error=_describe_error(error), param=where if where in _PARAMETERS else None)
 
 
 def _open_reply(request: dict[str, Any], model: _LoadedModel, write: Callable[[str], None]) -> ReplyStream:

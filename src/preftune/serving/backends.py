@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import subprocess
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any, ClassVar, Protocol
@@ -12,13 +13,15 @@ from typing import Any, ClassVar, Protocol
 import numpy as np
 
 from preftune.config.judge import EndpointConfig
-from preftune.data.packing.calls import parse_tool_calls
+from preftune.data.packing.calls import ParsedToolCall
 from preftune.data.packing.template import Tools
 from preftune.data.retrieval import Retriever, message_with_context
 from preftune.errors import UserError
 from preftune.judges.client import ChatClient, parse_endpoint_url
 from preftune.judges.completion import CUT, REFUSED, Reply, parse_chat_completion, strip_reasoning
-from preftune.judges.groundedness import RESAMPLE_TEMPERATURE, ground_answer
+from preftune.judges.groundedness import ground_answer
+from preftune.judges.groundedness.assistant import Assistant, FinalAnswer, Question, Sampler
+from preftune.judges.groundedness.layout import choose_layout
 from preftune.language import t
 from preftune.serving.process import InferenceProcess
 from preftune.serving.upstream import CHAT_PATH, UpstreamError, UpstreamModel, get_choice_message, join_text_parts
@@ -45,6 +48,15 @@ class BackendFailed(UserError):
     """The model failed through no fault of the request."""
 
 
+class RequestRefused(UserError):
+    """The inference process refused a request. `param` and `code` are the fields of OpenAI's errors."""
+
+    def __init__(self, what: str, *, param: str | None = None, code: str | None = None) -> None:
+        super().__init__(what)
+        self.param = param
+        self.code = code
+
+
 @dataclass(frozen=True)
 class CountedReply(Reply):
     """A reply with its prompt and completion token counts, which are known once it is complete."""
@@ -53,6 +65,8 @@ class CountedReply(Reply):
     tokens: int = 0
     is_fallback: bool = False
     """Whether the text is the reply for a question that the documents don't answer."""
+    calls: tuple[ParsedToolCall, ...] | None = None
+    """The tool calls of a constrained reply. Other replies have theirs in the text."""
 
 
 @dataclass(frozen=True)
@@ -77,44 +91,58 @@ class ChatBackend(Protocol):
         ...
 
 
+def open_assistant(model: object, documents: Retriever | None) -> Assistant:
+    """Return the assistant that answers from `documents`, with the prompt layout of this model."""
+    if documents is not None and isinstance(model, LocalModel):
+        return Assistant(documents, choose_layout(model.name))
+    return Assistant(documents)
+
+
+def make_sampler(backend: ChatBackend) -> Sampler:
+    """Return a backend as the sampler of an `Assistant`."""
+    return lambda prompt, temperature, attempt: backend.replies(prompt, temperature)
+
+
+def to_counted_reply(answer: FinalAnswer) -> CountedReply:
+    """Return a final answer with the token counts and tool calls of the model's last attempt."""
+    last = answer.attempts[-1]
+    counted = last if isinstance(last, CountedReply) else CountedReply("")
+    calls = counted.calls if answer.check is None else ()  # a resampled answer was checked as text
+    return replace(counted, text=answer.text, why=answer.why, is_fallback=answer.is_fallback, calls=calls)
+
+
 @dataclass(frozen=True)
 class GroundedBackend:
-    """A backend whose answers must be grounded in the retrieved passages, as in `preftune serve`."""
+    """A backend for turns that already have their passages. It is kept for earlier programs: use `Assistant`."""
 
     model: ChatBackend
     facts: Retriever
 
     def replies(self, turns: Turns, temperature: float = DEFAULT_TEMPERATURE) -> Iterator[Reply]:
         """See `ChatBackend`. The answer is yielded only when it is complete."""
-
-        def resample(attempt: int) -> str:
-            return get_final_reply(self.model, turns, RESAMPLE_TEMPERATURE).text
-
-        return enforce_groundedness(self.facts, turns, self.model.replies(turns, temperature), resample)
+        updates = Assistant(self.facts).stream(Question(turns), make_sampler(self.model), temperature)
+        return _keep_status_and_answer(updates)
 
 
 def enforce_groundedness(
     facts: Retriever, turns: Turns, replies: Iterator[Reply], resample: Resampler | None = None, tools: Tools = ()
 ) -> Iterator[CountedReply]:
-    """Yield the complete answer if the passages support it, otherwise a new one that they do, or the fallback reply.
+    """Yield the checked answer for `replies`. It is kept for earlier programs: use `Assistant`."""
 
-    Calls of `tools` are unchecked.
-    """
-    last = None
-    for update in replies:
+    def sample(prompt: Turns, temperature: float, attempt: int) -> Iterator[Reply]:
+        if attempt == 0:
+            return replies
+        return iter([Reply(resample(attempt) if resample else "")])
+
+    return _keep_status_and_answer(Assistant(facts).stream(Question(turns), sample, DEFAULT_TEMPERATURE, tools))
+
+
+def _keep_status_and_answer(updates: Iterator[Reply]) -> Iterator[CountedReply]:
+    for update in updates:
         if isinstance(update, Waiting):
             yield update
-        else:
-            last = update
-    if last is None:
-        return
-    counted = last if isinstance(last, CountedReply) else CountedReply(last.text, last.why)
-    if tools and parse_tool_calls(last.text, tools)[1]:
-        yield counted
-        return
-    checked = ground_answer(facts, [message_with_context(turn) for turn in turns], last.text, resample=resample)
-    why = last.why if checked.outcome == "kept" else ""
-    yield replace(counted, text=checked.text, why=why, is_fallback=checked.outcome == "fallback")
+        elif isinstance(update, FinalAnswer):
+            yield to_counted_reply(update)
 
 
 def grounded_answer(facts: Retriever, turns: Turns, answer: str, resample: Resampler | None = None) -> str:
@@ -196,15 +224,16 @@ class LocalModel:
     """A model on this machine, which any number of threads may use at once.
 
     One subprocess hosts all local models, and batches up to `max_batch_size` concurrent requests to each. It starts
-    with the first request and exits when idle.
+    with the first request and exits when idle, unless a model is to be kept loaded.
     """
 
     _starting = threading.Lock()
     _process: ClassVar[InferenceProcess | None] = None
 
-    def __init__(self, name: str, max_batch_size: int | None = None) -> None:
+    def __init__(self, name: str, max_batch_size: int | None = None, *, keep_loaded: bool = False) -> None:
         self.name = name
-        self._request = {"model": name, "max_batch_size": max_batch_size}
+        self.keep_loaded = keep_loaded
+        self._request = {"model": name, "max_batch_size": max_batch_size, "keep_loaded": keep_loaded}
 
     def wake(self) -> None:
         """Begin to load the model ahead of an expected request."""
@@ -221,33 +250,46 @@ class LocalModel:
         yield from self._stream(turns, temperature=temperature, max_new_tokens=MAX_NEW_TOKENS, seed=seed)
 
     def answers(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
-        """Yield growing prefixes of the answer, or of the continuation if `prompt` is a string.
+        """Submit a request, and return growing prefixes of the answer, or of the continuation if `prompt` is a string.
 
-        See `preftune.sampling.chat_process` for the sampling settings.
+        Generation starts before the first prefix is read, so that several answers share a batch. See
+        `preftune.sampling.chat_process` for the sampling settings.
         """
-        return (update for update in self._stream(prompt, **sampling) if not isinstance(update, Waiting))
 
-    def _stream(self, prompt: Turns | str, **sampling: Any) -> Iterator[CountedReply]:
+        def follow() -> Iterator[CountedReply]:
+            with closing(self._stream(prompt, **sampling)) as updates:
+                yield next(updates)
+                yield from (update for update in updates if not isinstance(update, Waiting))
+
+        replies = follow()
+        next(replies)
+        return replies
+
+    def _stream(self, prompt: Turns | str, **sampling: Any) -> Generator[CountedReply, None, None]:
         is_raw_text = isinstance(prompt, str)
         request = {"prompt": prompt if isinstance(prompt, str) else [dict(turn) for turn in prompt], **sampling}
-        yield Waiting("", doing="start")
         for line in self._exchange(request):
             if "waiting" in line:
                 yield Waiting("", doing=line["waiting"])
                 continue
-            text = line["text"] if is_raw_text else strip_reasoning(line["text"])
-            yield CountedReply(
-                text, CUT if line.get("cut") else "", line.get("prompt_tokens", 0), line.get("tokens", 0)
-            )
+            is_json = "constraint" in sampling and line["text"].startswith(("{", "["))  # it may quote "</think>"
+            text = line["text"] if is_raw_text or is_json else strip_reasoning(line["text"])
+            why = CUT if line.get("cut") else ""
+            reply = CountedReply(text, why, line.get("prompt_tokens", 0), line.get("tokens", 0))
+            if line.get("calls") is not None:
+                reply = replace(reply, calls=tuple(ParsedToolCall(**call) for call in line["calls"]))
+            yield reply
 
     def _exchange(self, request: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
         """Yield the lines of the process's reply. Raises UserError if it fails."""
         while True:
             worker = self._get_process()
+            lines = worker.stream({**self._request, **request})
+            yield next(lines)  # says that the request is queued
             line = None
-            for line in worker.stream({**self._request, **request}):
+            for line in lines:
                 if "error" in line:
-                    raise UserError(line["error"])
+                    raise RequestRefused(line["error"], param=line.get("param"), code=line.get("code"))
                 yield line
             if line is not None and "cut" in line:
                 return
@@ -275,8 +317,8 @@ class LocalModel:
 ServedModel = LocalModel | UpstreamModel
 
 
-def open_served_model(location: str, max_batch_size: int | None = None) -> ServedModel:
+def open_served_model(location: str, max_batch_size: int | None = None, *, keep_loaded: bool = False) -> ServedModel:
     """Return the model that `serve` uses for a folder, a Hub id or `https://host/v1#MODEL`."""
     if "://" in location:
         return UpstreamModel(parse_endpoint_url(location, "RUN"))
-    return LocalModel(location, max_batch_size)
+    return LocalModel(location, max_batch_size, keep_loaded=keep_loaded)

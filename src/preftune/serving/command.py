@@ -62,6 +62,12 @@ def serve(
         ),
     ] = None,
     batch_size: Annotated[int, typer.Option(min=1, help="Most requests that a local model answers at once.")] = 32,
+    host: Annotated[
+        str,
+        typer.Option(
+            help="Address to listen on. Any other than a loopback address needs an API key in PREFTUNE_API_KEY."
+        ),
+    ] = "127.0.0.1",
 ) -> None:
     """Serve models through a local OpenAI-compatible API, or serve a reward model's scores to a training run."""
     models = models or []
@@ -71,17 +77,20 @@ def serve(
         raise UserError("this server records nothing", where="--keep-days", fix="Start it with --record PROJECT.")
     check_paths_exist(model=[model for model in models if "://" not in model])
     require_packages("fastapi", "uvicorn", *(["sqlalchemy"] if record else []))
-    require_free_port("127.0.0.1", port)
     import uvicorn
 
+    from preftune.serving.access import read_api_key
     from preftune.serving.backends import open_served_model
     from preftune.serving.server import create_api
 
+    api_key = read_api_key(host)
+    require_free_port(host, port)
+    address = f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
     open_model = partial(open_served_model, max_batch_size=batch_size)
     retriever = _open_documents(facts) if facts else None
     policies, reward_model = _locate_models(models)
     locations = _name_models(policies)
-    served = {name: open_model(location) for name, location in locations.items()}
+    served = {name: open_model(location, keep_loaded=True) for name, location in locations.items()}
     recording: dict[str, Any] = {}
     if record:
         if reward_model and not policies:
@@ -89,23 +98,25 @@ def serve(
         recording = _start_recording(record, keep_days, locations, retriever, open_model)
     if served or recording:
         per_minute = choose_rate_limit(rate_limit, is_recording=bool(record))
-        _print_usage([*dict.fromkeys([*recording.get("live_names", ()), *served])], locations, port, per_minute)
+        names = [*dict.fromkeys([*recording.get("live_names", ()), *served])]
+        _print_usage(names, locations, address, per_minute, has_key=bool(api_key))
     judge = None
     if reward_model:
         from preftune.api.models import load_reward
 
         judge = load_reward(reward_model).opened.judge
-        print_result(t("Rewards for training, also with OpenRLHF: judge=http://127.0.0.1:{port}/get_reward", port))
-    api = create_api(served, judge, retriever, rate_limit=rate_limit, **recording)
-    uvicorn.run(api, host="127.0.0.1", port=port, log_level="warning", server_header=False)
+        reward_address = address.replace("://", "://preftune:$PREFTUNE_API_KEY@") if api_key else address
+        print_result(t("Rewards for training, also with OpenRLHF: judge={address}/get_reward", reward_address))
+    api = create_api(served, judge, retriever, rate_limit=rate_limit, api_key=api_key, **recording)
+    uvicorn.run(api, host=host, port=port, log_level="warning", server_header=False)
 
 
 def _open_documents(facts: str | Path) -> Retriever:
     from preftune.data.retrieval import open_retriever
-    from preftune.judges.groundedness import open_groundedness_judge
+    from preftune.judges.groundedness import prepare_checks
 
     retriever = open_retriever(facts)
-    judge_notices = open_groundedness_judge().prepare([str(passage) for passage in retriever.passages()])
+    judge_notices = prepare_checks(retriever)
     for notice in [*retriever.notices, *judge_notices]:
         print_result(notice)
     return retriever
@@ -206,12 +217,17 @@ def _to_absolute_location(location: str) -> str:
     return location
 
 
-def _print_usage(names: Sequence[str], locations: Mapping[str, str], port: int, rate_limit: int) -> None:
+def _print_usage(
+    names: Sequence[str], locations: Mapping[str, str], address: str, rate_limit: int, *, has_key: bool
+) -> None:
     from preftune.config.model_name import resolve_hub_id
     from preftune.runs.usage_examples import build_usage_examples
 
-    address = "Models: {names}\nAddress for OpenAI clients, with any key: http://127.0.0.1:{port}/v1"
-    print_result(t(address, ", ".join(names), port))
+    if has_key:
+        usage = "Models: {names}\nAddress for OpenAI clients, with the key in PREFTUNE_API_KEY: {address}/v1"
+    else:
+        usage = "Models: {names}\nAddress for OpenAI clients, with any key: {address}/v1"
+    print_result(t(usage, ", ".join(names), address))
     if rate_limit:
         print_result(t("Rate limit per user and minute: {n}", rate_limit))
     name, location = next(iter(locations.items()), ("", "://"))

@@ -16,8 +16,8 @@ from fastapi.responses import Response
 from preftune.data.packing.calls import ParsedToolCall, parse_tool_calls, text_before_tool_calls
 from preftune.data.packing.template import Tools
 from preftune.errors import UserError
-from preftune.judges.completion import CUT, Reply
-from preftune.serving.backends import BackendFailed, CountedReply
+from preftune.judges.completion import CUT
+from preftune.serving.backends import BackendFailed, CountedReply, RequestRefused
 from preftune.serving.requests import SamplingRequest
 from preftune.serving.responses import (
     END_OF_STREAM,
@@ -63,6 +63,8 @@ class CompletionResponse:
     tools: Tools = ()
     most_calls: int | None = None
     on_answer: AnswerListener = _ignore_answer
+    wants_json: bool = False
+    """Whether the answer must be JSON. The fallback reply is not, so it is sent as a `refusal`."""
 
     async def collect(self, request: Request) -> dict[str, Any] | None:
         """Return the complete response, or None if the client has disconnected."""
@@ -77,8 +79,7 @@ class CompletionResponse:
         kind = "chat.completion" if self.chat else "text_completion"
         choices = []
         for index, reply in enumerate(finished):
-            text, calls = self._split_tool_calls(reply)
-            choices.append(self._choice(index, self._content(text, calls), self._finish_reason(reply)))
+            choices.append(self._choice(index, self._content(reply), self._finish_reason(reply)))
         return {**self.head, "object": kind, "choices": choices, "usage": self._usage(finished)}
 
     def events(self, *, usage: bool) -> Generator[str, None, None]:
@@ -101,7 +102,9 @@ class CompletionResponse:
             if usage:
                 yield format_chunk([], usage=self._usage(finished))
         except UserError as error:  # the status code has already been sent
-            yield format_event(build_error_body(str(error), 500 if isinstance(error, BackendFailed) else 400))
+            status = 500 if isinstance(error, BackendFailed) else 400
+            code = error.code if isinstance(error, RequestRefused) else None
+            yield format_event(build_error_body(str(error), status, code=code))
         yield END_OF_STREAM
 
     def _watch(self, index: int) -> Generator[CountedReply, None, None]:
@@ -126,31 +129,42 @@ class CompletionResponse:
             yield {"delta": {"role": "assistant", "content": ""}}
         for last in replies:
             text = text_before_tool_calls(last.text) if self.tools else last.text
-            if text.startswith(sent) and len(text) > len(sent):
+            if text.startswith(sent) and len(text) > len(sent) and not self._is_refusal(last):
                 yield self._text_delta(text[len(sent) :])
                 sent = text
         finished.append(last)
+        if self._is_refusal(last):
+            yield {"delta": {"refusal": last.text}}
+            return
         text, calls = self._split_tool_calls(last)
         if text.startswith(sent) and len(text) > len(sent):
             yield self._text_delta(text[len(sent) :])
         for index, call in enumerate(calls):
             yield {"delta": {"tool_calls": [{"index": index, **_tool_call_json(call)}]}}
 
+    def _is_refusal(self, reply: CountedReply) -> bool:
+        return self.wants_json and reply.is_fallback
+
     def _text_delta(self, text: str) -> dict[str, Any]:
         if self.chat:
             return {"delta": {"content": text}}
         return {"text": text}
 
-    def _split_tool_calls(self, reply: Reply) -> tuple[str, list[ParsedToolCall]]:
+    def _split_tool_calls(self, reply: CountedReply) -> tuple[str, list[ParsedToolCall]]:
         """Split a reply into its text and its tool calls."""
+        if reply.calls is not None:
+            return reply.text, [*reply.calls[: self.most_calls]]
         if not self.tools:
             return reply.text, []
         text, calls = parse_tool_calls(reply.text, self.tools)
         return text, calls[: self.most_calls]
 
-    def _content(self, text: str, calls: Sequence[ParsedToolCall]) -> dict[str, Any]:
+    def _content(self, reply: CountedReply) -> dict[str, Any]:
+        text, calls = self._split_tool_calls(reply)
         if not self.chat:
             return {"text": text}
+        if self._is_refusal(reply):
+            return {"message": {"role": "assistant", "content": None, "refusal": text}}
         if not calls:
             return {"message": {"role": "assistant", "content": text}}
         tool_calls = [_tool_call_json(call) for call in calls]
@@ -159,7 +173,7 @@ class CompletionResponse:
     def _choice(self, index: int, content: dict[str, Any], finish: str | None = None) -> dict[str, Any]:
         return {"index": index, **content, "finish_reason": finish, "logprobs": None}
 
-    def _finish_reason(self, reply: Reply) -> str:
+    def _finish_reason(self, reply: CountedReply) -> str:
         if reply.why == CUT:
             return "length"
         _, calls = self._split_tool_calls(reply)

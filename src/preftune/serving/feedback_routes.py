@@ -19,12 +19,11 @@ from preftune.feedback.exchanges import UnknownExchangeError, get_exchange, reco
 from preftune.feedback.people import authenticate_api_token
 from preftune.feedback.retention import delete_end_user
 from preftune.language import t, translate_for_terminal
+from preftune.serving.access import FEEDBACK_KEY_VARIABLE as FEEDBACK_KEY_VARIABLE
 from preftune.serving.recording import Recorder, get_choice_id
 from preftune.serving.responses import AsciiJsonResponse, build_error_response
 
 log = logging.getLogger(__name__)
-FEEDBACK_KEY_VARIABLE = "PREFTUNE_FEEDBACK_KEY"
-"""The environment variable with a key that the feedback routes accept, besides the project's API tokens."""
 
 
 class FeedbackRequest(BaseModel):

@@ -41,13 +41,15 @@ class InferenceProcess:
     def stream(self, request: Mapping[str, Any]) -> Iterator[Line]:
         """Send a request and yield the lines of its reply, which are incomplete if the process ends.
 
-        Closing the generator cancels the request.
+        The first line comes at once, when the request is queued. Closing the generator cancels the request.
         """
         request_id = next(self._ids)
         lines = self._listeners[request_id] = SimpleQueue()
         try:
             self._outbox.put({"id": request_id, **request})
-            if self._has_ended:
+            has_ended = self._has_ended
+            yield {"waiting": "start"}
+            if has_ended:
                 return
             while (line := lines.get()) is not None:
                 yield line

@@ -8,15 +8,16 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
+from functools import partial
 from typing import Any
 
 import anyio
 from fastapi.responses import Response
 
 from preftune.data.retrieval import Retriever
-from preftune.judges.completion import strip_reasoning
-from preftune.judges.groundedness import RESAMPLE_TEMPERATURE
-from preftune.serving.backends import grounded_answer
+from preftune.judges.completion import Reply, strip_reasoning
+from preftune.judges.groundedness.assistant import Assistant, Question
+from preftune.judges.groundedness.layout import Turns
 from preftune.serving.completions import Call
 from preftune.serving.responses import (
     END_OF_STREAM,
@@ -36,6 +37,8 @@ from preftune.serving.upstream import (
     join_text_parts,
 )
 
+REGENERATES_KEY = "regenerates"
+"""The key of a request's `metadata` that names the answer which the new one replaces."""
 _ORIGINAL_CONTENT = "original_content"
 _NOT_FOR_RESAMPLING = ("n", "seed", "tools", "tool_choice", "parallel_tool_calls")
 
@@ -68,6 +71,17 @@ class _Transcript:
         self._call.on_answer(index, text, "tool_calls" if index in self._calls_tools else reason)
 
 
+def remove_own_keys(body: Mapping[str, Any]) -> JsonObject:
+    """Return a request without what is meant for this server. OpenAI refuses `metadata` unless `store` is set."""
+    forwarded = dict(body)
+    metadata = body.get("metadata")
+    if isinstance(metadata, Mapping) and REGENERATES_KEY in metadata:
+        forwarded["metadata"] = {name: value for name, value in metadata.items() if name != REGENERATES_KEY}
+        if not forwarded["metadata"]:
+            del forwarded["metadata"]
+    return forwarded
+
+
 async def forward_request(model: UpstreamModel, path: str, body: Mapping[str, Any], call: Call) -> Response:
     """Return the upstream model's completion, at once or streamed. Raises UpstreamError before a stream starts."""
     transcript = _Transcript(call)
@@ -91,7 +105,7 @@ async def _relay(chunks: AsyncIterator[JsonObject], call: Call, transcript: _Tra
         transcript.close("stop")
     except UpstreamError as error:  # the status code has already been sent
         transcript.close()
-        yield format_event(build_error_body(str(error), error.status, code="upstream_error"))
+        yield format_event(build_error_body(str(error), error.status, **error.details))
     yield END_OF_STREAM
 
 
@@ -121,22 +135,30 @@ async def forward_grounded(
     request = {**body, "messages": [restore_content(turn) for turn in turns]}
     completion = await model.complete(CHAT_PATH, request)
     resampling = {name: value for name, value in request.items() if name not in _NOT_FOR_RESAMPLING}
-    resampling["temperature"] = RESAMPLE_TEMPERATURE
+    response_format = body.get("response_format")
+    wants_json = isinstance(response_format, Mapping) and response_format.get("type") != "text"
 
-    def resample(attempt: int) -> str:
+    def sample(first: str, prompt: Turns, temperature: float, attempt: int) -> list[Reply]:
+        if attempt == 0:
+            return [Reply(first)]
         try:
-            choices = anyio.from_thread.run(model.complete, CHAT_PATH, resampling)["choices"]
+            resampled = anyio.from_thread.run(model.complete, CHAT_PATH, {**resampling, "temperature": temperature})
         except UpstreamError:  # the fallback reply is better than an error
-            return facts.not_known(turns[-1]["content"])
-        return _get_answer(choices[0]) if choices else ""
+            return [Reply("")]
+        return [Reply(_get_answer(resampled["choices"][0]) if resampled["choices"] else "")]
 
     for choice in completion["choices"]:
         if get_choice_message(choice).get("tool_calls"):
             continue
-        answer = _get_answer(choice)
-        grounded = await anyio.to_thread.run_sync(grounded_answer, facts, turns, answer, resample)
-        if grounded != answer:
-            choice.update(message={"role": "assistant", "content": grounded}, finish_reason="stop", logprobs=None)
+        first = _get_answer(choice)
+        answer = await anyio.to_thread.run_sync(Assistant(facts).answer, Question(turns), partial(sample, first), 0.0)
+        if answer.is_fallback and wants_json:
+            message = {"role": "assistant", "content": None, "refusal": answer.text}
+        elif answer.text != first:
+            message = {"role": "assistant", "content": answer.text}
+        else:
+            continue
+        choice.update(message=message, finish_reason="stop", logprobs=None)
     _Transcript(call).add(completion, "stop")
     if not body.get("stream"):
         return AsciiJsonResponse({**completion, **call.head})

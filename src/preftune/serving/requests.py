@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, Literal, Self
 
 import numpy as np
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 
 from preftune.data.formats.native import parse_native_row
 from preftune.data.formats.tools import read_tool_schemas
@@ -34,8 +34,6 @@ _IGNORED_PARAMETERS = {
 }
 """Parameters that do not affect the output. They concern accounts, cost and speed."""
 _UNSUPPORTED_DEFAULTS: dict[str, Any] = {
-    "frequency_penalty": 0,
-    "presence_penalty": 0,
     "logit_bias": {},
     "logprobs": False,
     "top_logprobs": 0,
@@ -59,6 +57,38 @@ class StreamOptions(BaseModel):
     include_usage: bool = False
 
 
+class JsonSchemaFormat(BaseModel):
+    """The schema of a structured output."""
+
+    json_schema: dict[str, Any] = Field(default={}, alias="schema")
+    description: str | None = None
+    strict: bool | None = None
+
+
+class ResponseFormat(BaseModel):
+    """The form of an answer."""
+
+    type: Literal["text", "json_object", "json_schema"]
+    json_schema: JsonSchemaFormat | None = None
+
+    @model_validator(mode="after")
+    def _require_schema(self) -> Self:
+        if self.type == "json_schema" and self.json_schema is None:
+            raise ValueError("the type json_schema needs the field json_schema")
+        return self
+
+    def to_constraint(self) -> dict[str, Any]:
+        """Return the fields of `OutputConstraint` for the answer; none for text."""
+        if self.type == "text":
+            return {}
+        if self.type == "json_object" or self.json_schema is None:
+            return {"answer": {"type": "object"}}
+        schema = self.json_schema.json_schema
+        if self.json_schema.description:
+            schema = {"description": self.json_schema.description, **schema}
+        return {"answer": schema, "is_strict": bool(self.json_schema.strict)}
+
+
 class SamplingRequest(BaseModel):
     """The parameters that chat and text completion requests share."""
 
@@ -70,12 +100,29 @@ class SamplingRequest(BaseModel):
     top_k: int | None = Field(default=None, ge=-1)
     min_p: float | None = Field(default=None, ge=0, le=1)
     repetition_penalty: float | None = Field(default=None, gt=0)
+    frequency_penalty: float | None = Field(default=None, ge=-2, le=2)
+    presence_penalty: float | None = Field(default=None, ge=-2, le=2)
     max_tokens: int | None = Field(default=None, ge=1)
     stop: str | list[str] | None = None
     seed: int | None = None
     n: int | None = Field(default=None, ge=1, le=128)
     stream: bool | None = None
     stream_options: StreamOptions | None = None
+
+    @classmethod
+    def parse_valid_fields(cls, body: Mapping[str, Any]) -> Self:
+        """Parse a body without the optional fields that a local model would refuse. An endpoint has its own rules."""
+        try:
+            return cls.model_validate(body)
+        except ValidationError as error:
+            invalid = {str(problem["loc"][0]) for problem in error.errors()}
+        optional = {name for name in invalid if not cls.model_fields[name].is_required()}
+        return cls.model_validate({name: value for name, value in body.items() if name not in optional})
+
+    def decoding(self) -> dict[str, Any]:
+        """Return the settings for the inference process that only `serve` has, unlike those of `sampling`."""
+        penalties = {"frequency_penalty": self.frequency_penalty, "presence_penalty": self.presence_penalty}
+        return {name: value for name, value in penalties.items() if value}
 
     def require_supported(self, ignored: Collection[str] = ()) -> None:
         """Raise UserError for an unsupported parameter that would change the output."""
@@ -122,6 +169,23 @@ class ChatCompletionRequest(SamplingRequest):
     tool_choice: str | dict[str, Any] | None = None
     parallel_tool_calls: bool | None = None
     chat_template_kwargs: dict[str, Any] | None = None
+    response_format: ResponseFormat | None = None
+
+    @property
+    def wants_json(self) -> bool:
+        """Whether the answer must be JSON."""
+        return self.response_format is not None and self.response_format.type != "text"
+
+    def decoding(self) -> dict[str, Any]:
+        """Return the penalties, and the `constraint` if the answer or its tool calls must follow a schema."""
+        settings = super().decoding()
+        constraint = self.response_format.to_constraint() if self.response_format else {}
+        functions, must_call = self._choose_functions()
+        if constraint or must_call or any(function.get("strict") for function in functions):
+            parallel_calls = self.parallel_tool_calls is not False and not isinstance(self.tool_choice, Mapping)
+            calls = {"functions": functions, "must_call": must_call, "parallel_calls": parallel_calls}
+            settings["constraint"] = constraint | calls
+        return settings
 
     def sampling(self, longest: int | None) -> dict[str, Any]:
         """Return the sampling settings, with the chat template's variables if the request has any."""
@@ -159,19 +223,35 @@ class ChatCompletionRequest(SamplingRequest):
         return conversation
 
     def allowed_tools(self) -> tuple[Mapping[str, Any], ...]:
-        """Return the tools that the model may call. Raises UserError for forced calls and for strict schemas."""
-        if not self.tools or self.tool_choice == "none":
-            return ()
-        if self.tool_choice not in (None, "auto"):
-            raise UserError("the model cannot be made to call a tool", where="tool_choice", fix="It is auto or none.")
-        functions = [tool.get("function") for tool in self.tools]
-        if any(not isinstance(function, Mapping) or not function.get("name") for function in functions):
+        """Return the tools that the model may call. Raises UserError for an invalid tool or `tool_choice`."""
+        functions, _ = self._choose_functions()
+        # `strict` is meant for the server, and chat templates would show it to the model.
+        shown = [{name: value for name, value in function.items() if name != "strict"} for function in functions]
+        return read_tool_schemas({"tools": [{"type": "function", "function": function} for function in shown]})
+
+    def _choose_functions(self) -> tuple[list[dict[str, Any]], bool]:
+        """Return the functions that `tool_choice` allows, and whether one of them must be called."""
+        if self.tool_choice == "none":
+            return [], False
+        functions: list[Any] = [tool.get("function") for tool in self.tools or ()]
+        if not all(map(_is_function, functions)):
             raise UserError("only tools of the type function are supported, each with a name", where="tools")
-        if any(function.pop("strict", None) for function in functions if isinstance(function, dict)):
-            raise UserError(
-                "arguments are not held to the schema, as `strict` wants", where="tools", fix="Leave `strict` out."
-            )
-        return read_tool_schemas({"tools": self.tools})
+        if self.tool_choice in (None, "auto"):
+            return functions, False
+        if self.tool_choice != "required":
+            chosen = self.tool_choice.get("function") if isinstance(self.tool_choice, dict) else None
+            name = chosen.get("name") if isinstance(chosen, dict) else None
+            functions = [function for function in functions if function["name"] == name]
+        if not functions:
+            fix = "It is auto, none, required, or a function that is in `tools`."
+            raise UserError("there is no such tool to call", where="tool_choice", fix=fix)
+        return functions, True
+
+
+def _is_function(function: Any) -> bool:
+    if not isinstance(function, dict) or not isinstance(function.get("parameters") or {}, dict):
+        return False
+    return isinstance(function.get("name"), str) and bool(function["name"])
 
 
 class RewardRequest(BaseModel):

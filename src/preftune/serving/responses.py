@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping
 from contextlib import AsyncExitStack
 from typing import Any, TypeVar
 
 import anyio
+from fastapi import Request
 from fastapi.responses import JSONResponse, Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
@@ -49,6 +51,19 @@ async def iterate_in_thread(items: Iterator[Item]) -> AsyncGenerator[Item, None]
         yield item
 
 
+async def cancel_on_disconnect(request: Request, respond: Callable[[], Awaitable[Response]]) -> Response:
+    """Return the result of `respond`, or cancel it when the client leaves. The request's body must have been read."""
+    work = asyncio.ensure_future(respond())
+    leaving = asyncio.ensure_future(request.receive())  # after the body, the only message is the disconnect
+    try:
+        await asyncio.wait([work, leaving], return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        leaving.cancel()
+        work.cancel()
+        await asyncio.wait([work])
+    return Response(status_code=499) if work.cancelled() else work.result()
+
+
 async def prepend(first: Item, rest: AsyncIterator[Item]) -> AsyncGenerator[Item, None]:
     """Yield `first`, then the rest."""
     yield first
@@ -61,14 +76,22 @@ def format_event(content: Mapping[str, Any]) -> str:
     return f"data: {json.dumps(content)}\n\n"
 
 
-def build_error_body(text: str, status: int, param: str | None = None, code: str | None = None) -> dict[str, Any]:
-    """Return an error in OpenAI's format."""
+def build_error_body(
+    text: str, status: int, param: str | None = None, code: str | None = None, type: str | None = None
+) -> dict[str, Any]:
+    """Return an error in OpenAI's format. By default, its type follows from the status."""
     kind = "server_error" if status >= 500 else _ERROR_TYPES.get(status, "invalid_request_error")
-    return {"error": {"message": text, "type": kind, "param": param, "code": code}}
+    return {"error": {"message": text, "type": type or kind, "param": param, "code": code}}
 
 
 def build_error_response(
-    text: str, status: int, *, param: str | None = None, code: str | None = None, retry_after: object = None
+    text: str,
+    status: int,
+    *,
+    param: str | None = None,
+    code: str | None = None,
+    type: str | None = None,
+    retry_after: object = None,
 ) -> Response:
     """Return an error response in OpenAI's format."""
     headers = {}
@@ -76,4 +99,4 @@ def build_error_response(
         headers["retry-after"] = str(retry_after)
     if status == 401:
         headers["www-authenticate"] = "Bearer"
-    return AsciiJsonResponse(build_error_body(text, status, param, code), status, headers)
+    return AsciiJsonResponse(build_error_body(text, status, param, code, type), status, headers)

@@ -5,10 +5,11 @@ A reward model is served at /get_reward, as in OpenRLHF.
 
 from __future__ import annotations
 
+import os
 import secrets
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,25 +18,37 @@ from typing import TYPE_CHECKING, Any
 from fastapi import FastAPI, HTTPException, Request
 from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse, Response
+from pydantic import ValidationError
 from starlette.concurrency import run_in_threadpool
-from starlette.middleware.trustedhost import TrustedHostMiddleware
 
 from preftune.data.retrieval import Retriever
 from preftune.errors import UserError
 from preftune.feedback.system_prompts import apply_system_prompt
-from preftune.judges.groundedness import RESAMPLE_TEMPERATURE
+from preftune.judges.completion import Reply
+from preftune.judges.groundedness.assistant import Assistant, FinalAnswer
 from preftune.language import t
+from preftune.serving.access import FEEDBACK_KEY_VARIABLE, AccessMiddleware
 from preftune.serving.backends import (
     BackendFailed,
     CountedReply,
     LocalModel,
+    RequestRefused,
     ServedModel,
-    enforce_groundedness,
+    Turns,
+    open_assistant,
+    to_counted_reply,
 )
 from preftune.serving.completions import Call, send_completion
 from preftune.serving.completions import CompletionResponse as CompletionResponse
 from preftune.serving.limits import RateLimited, VisitorLimiter, choose_rate_limit
-from preftune.serving.proxy import add_context_to_messages, forward_grounded, forward_request, restore_content
+from preftune.serving.proxy import (
+    REGENERATES_KEY,
+    add_context_to_messages,
+    forward_grounded,
+    forward_request,
+    remove_own_keys,
+    restore_content,
+)
 from preftune.serving.requests import (
     DEFAULT_MAX_TOKENS,
     ChatCompletionRequest,
@@ -43,8 +56,8 @@ from preftune.serving.requests import (
     SamplingRequest,
     TextCompletionRequest,
 )
-from preftune.serving.responses import build_error_response
-from preftune.serving.upstream import CHAT_PATH, TEXT_PATH, UpstreamError, UpstreamModel
+from preftune.serving.responses import build_error_response, cancel_on_disconnect
+from preftune.serving.upstream import CHAT_PATH, TEXT_PATH, JsonObject, UpstreamError, UpstreamModel
 
 if TYPE_CHECKING:  # these import PyTorch or SQLAlchemy, which not every server needs
     from preftune.judges.judge import Judge
@@ -115,36 +128,39 @@ class _Service:
                 resources.enter_context(self.limiter.admit(f"user {user}" if user else address))
             yield model, Call(head, resources, system_prompt=system_prompt)
 
-    async def complete_chat(self, request: Request, asked: ChatCompletionRequest) -> Response:
+    async def complete_chat(self, request: Request, body: JsonObject) -> Response:
+        asked = ChatCompletionRequest.parse_valid_fields(body)
         async with self.admit(request, asked) as (model, call):
-            asked.messages = apply_system_prompt(asked.messages, call.system_prompt)
+            body = {**body, "messages": apply_system_prompt(asked.messages, call.system_prompt)}
             if isinstance(model, UpstreamModel):
-                response = await self._chat_upstream(request, asked, model, call)
+                forward = partial(self._chat_upstream, request, asked, remove_own_keys(body), model, call)
+                response = await cancel_on_disconnect(request, forward)
             else:
-                response = await self._chat_locally(request, asked, model, call)
+                response = await self._chat_locally(request, ChatCompletionRequest.model_validate(body), model, call)
         if self.recorder is not None and self._is_recorded(asked):
             response.headers[RECORDING_HEADER] = f"retention-days={self.recorder.retention_days}"
         return response
 
-    async def complete_text(self, request: Request, asked: TextCompletionRequest) -> Response:
-        async with self.admit(request, asked) as (model, call):
+    async def complete_text(self, request: Request, body: JsonObject) -> Response:
+        async with self.admit(request, SamplingRequest.parse_valid_fields(body)) as (model, call):
             if isinstance(model, UpstreamModel):
-                return await forward_request(model, TEXT_PATH, await request.json(), call)
+                forward = partial(forward_request, model, TEXT_PATH, remove_own_keys(body), call)
+                return await cancel_on_disconnect(request, forward)
+            asked = TextCompletionRequest.model_validate(body)
             asked.require_supported()
             prompts = [asked.prompt] if isinstance(asked.prompt, str) else asked.prompt
-            sampling = asked.sampling(asked.max_tokens or DEFAULT_MAX_TOKENS)
+            sampling = asked.sampling(asked.max_tokens or DEFAULT_MAX_TOKENS) | asked.decoding()
             numbers = range(asked.n or 1)
             choices = [model.answers(prompt, **sampling, number=number) for prompt in prompts for number in numbers]
             return await send_completion(request, asked, call, choices)
 
     async def _chat_upstream(
-        self, request: Request, asked: ChatCompletionRequest, model: UpstreamModel, call: Call
+        self, request: Request, asked: ChatCompletionRequest, body: JsonObject, model: UpstreamModel, call: Call
     ) -> Response:
-        body = {**await request.json(), "messages": asked.messages}
         if self.facts is None:
-            self._record(request, asked, call, asked.messages)
+            self._record(request, asked, call, body["messages"])
             return await forward_request(model, CHAT_PATH, body, call)
-        turns, call.head["sources"] = await run_in_threadpool(add_context_to_messages, self.facts, asked.messages)
+        turns, call.head["sources"] = await run_in_threadpool(add_context_to_messages, self.facts, body["messages"])
         self._record(request, asked, call, [restore_content(turn) for turn in turns])
         return await forward_grounded(model, body, call, self.facts, turns)
 
@@ -153,26 +169,34 @@ class _Service:
     ) -> Response:
         asked.require_supported(ignored={"store"} if self.recorder is not None else ())
         tools = asked.allowed_tools()
-        sampling = asked.sampling(asked.max_completion_tokens or asked.max_tokens)
-        turns = await run_in_threadpool(asked.turns)
+        settings = asked.sampling(asked.max_completion_tokens or asked.max_tokens) | asked.decoding() | {"tools": tools}
+        if tools or asked.wants_json:  # the examples of the user-turn layout answer in prose
+            assistant = Assistant(self.facts)
+        else:
+            assistant = await run_in_threadpool(open_assistant, model, self.facts)
+        question = await run_in_threadpool(assistant.prepare, await run_in_threadpool(asked.turns))
         if self.facts is not None:
-            turns, call.head["sources"] = await run_in_threadpool(self.facts.add_context_to_json, turns)
-        self._record(request, asked, call, turns)
+            call.head["sources"] = assistant.list_sources(question)
+        self._record(request, asked, call, question.turns)
         count = asked.n or 1
+        # All choices are submitted before one is read, so that they share a batch.
+        first_attempts = [model.answers(question.prompt, **settings, number=number) for number in range(count)]
+        for replies in first_attempts:
+            if isinstance(replies, Generator):
+                call.resources.callback(replies.close)
 
-        def resample(number: int, attempt: int) -> str:
-            settings = {**sampling, "temperature": RESAMPLE_TEMPERATURE, "number": attempt * count + number}
-            *_, last = model.answers(turns, **settings)
-            return last.text
+        def sample(number: int, prompt: Turns, temperature: float, attempt: int) -> Iterator[Reply]:
+            if attempt == 0:
+                return first_attempts[number]
+            return model.answers(prompt, **settings | {"temperature": temperature}, number=attempt * count + number)
 
-        choices = []
-        for number in range(count):
-            replies = model.answers(turns, **sampling, number=number, tools=tools)
-            if self.facts is not None:
-                replies = enforce_groundedness(self.facts, turns, replies, partial(resample, number), tools)
-            choices.append(replies)
+        choices = [
+            _to_counted_replies(assistant.stream(question, partial(sample, number), settings["temperature"], tools))
+            for number in range(count)
+        ]
         most_calls = 1 if asked.parallel_tool_calls is False else None
-        return await send_completion(request, asked, call, choices, chat=True, tools=tools, most_calls=most_calls)
+        options = {"chat": True, "tools": tools, "most_calls": most_calls, "wants_json": asked.wants_json}
+        return await send_completion(request, asked, call, choices, **options)
 
     def _is_recorded(self, asked: SamplingRequest) -> bool:
         return (asked.model_extra or {}).get("store") is not False
@@ -184,7 +208,7 @@ class _Service:
         if self.recorder is None or not self._is_recorded(asked):
             return
         metadata = (asked.model_extra or {}).get("metadata")
-        regenerates = metadata.get("regenerates") if isinstance(metadata, Mapping) else None
+        regenerates = metadata.get(REGENERATES_KEY) if isinstance(metadata, Mapping) else None
         call.on_answer = partial(
             self.recorder.record_answer,
             call.head["id"],
@@ -195,6 +219,14 @@ class _Service:
             regenerates=str(regenerates) if regenerates else None,
             sampling=asked.sampling(asked.max_completion_tokens or asked.max_tokens),
         )
+
+
+def _to_counted_replies(updates: Iterator[Reply]) -> Iterator[CountedReply]:
+    for update in updates:
+        if isinstance(update, FinalAnswer):
+            yield to_counted_reply(update)
+        elif isinstance(update, CountedReply):
+            yield update
 
 
 def _identify_user(request: Request, asked: SamplingRequest) -> str | None:
@@ -215,26 +247,33 @@ def create_api(
     live: LiveModels | None = None,
     live_names: Sequence[str] = (LIVE,),
     rate_limit: int | None = None,
+    api_key: str = "",
 ) -> FastAPI:
     """Create a server for `models`, keyed by the names that requests use, and for the rewards of `judge`.
 
     With `facts`, chat requests use retrieval (RAG) and a groundedness check. `recorder` records chats and takes
     feedback. Requests for `live_names` go to the models of `live`. `rate_limit` is in requests per user and minute, and
-    0 is off; by default, only a server that records limits requests, and only those that identify a visitor. Only
-    requests to localhost are accepted.
+    0 is off; by default, only a server that records limits requests, and only those that identify a visitor. Without an
+    `api_key`, only requests to localhost are accepted.
     """
 
+    service = _Service(models, facts, recorder, live, live_names if live is not None else (), rate_limit)
+
     @asynccontextmanager
-    async def close_at_shutdown(api: FastAPI) -> AsyncIterator[None]:
+    async def load_and_close(api: FastAPI) -> AsyncIterator[None]:
+        for name, model in models.items():
+            if isinstance(model, LocalModel) and model.keep_loaded and name not in service.live_names:
+                model.wake()
         yield
         for part in (live, recorder):
             if part is not None:
                 await run_in_threadpool(part.close)
 
-    api = FastAPI(title="Preftune", docs_url=None, redoc_url=None, openapi_url=None, lifespan=close_at_shutdown)
-    api.add_middleware(TrustedHostMiddleware, allowed_hosts=["127.0.0.1", "localhost", "[::1]"])
+    api = FastAPI(title="Preftune", docs_url=None, redoc_url=None, openapi_url=None, lifespan=load_and_close)
+    # One client can chat and send feedback with the feedback key.
+    keys = [*filter(None, [api_key, os.environ.get(FEEDBACK_KEY_VARIABLE, "").strip()])] if api_key else []
+    api.add_middleware(AccessMiddleware, keys=keys)
     _add_error_handlers(api)
-    service = _Service(models, facts, recorder, live, live_names if live is not None else (), rate_limit)
     api.post("/v1/chat/completions")(service.complete_chat)
     api.post("/v1/completions")(service.complete_text)
     _add_status_routes(api, service)
@@ -297,17 +336,22 @@ def _add_error_handlers(api: FastAPI) -> None:
         if isinstance(error, RateLimited):
             return build_error_response(text, 429, code="rate_limit_exceeded", retry_after=error.retry_after)
         if isinstance(error, UpstreamError):
-            return build_error_response(text, error.status, code="upstream_error", retry_after=error.retry_after)
+            return build_error_response(text, error.status, retry_after=error.retry_after, **error.details)
+        if isinstance(error, RequestRefused):
+            return build_error_response(text, 400, param=error.param, code=error.code)
         if isinstance(error, UnknownModel):
             return build_error_response(text, 404, param="model", code="model_not_found")
         if isinstance(error, BackendFailed):
             return build_error_response(text, 503)
         return build_error_response(text, 400, param=error.where or None)
 
+    @api.exception_handler(ValidationError)
     @api.exception_handler(RequestValidationError)
-    async def handle_validation_error(request: Request, error: RequestValidationError) -> Response:
+    async def handle_validation_error(request: Request, error: RequestValidationError | ValidationError) -> Response:
         first = error.errors()[0]
-        location = [str(part) for part in first["loc"][1:]]
+        location = [str(part) for part in first["loc"]]
+        if isinstance(error, RequestValidationError):
+            location = location[1:]
         if not location or first["type"] == "json_invalid":
             location = ["body"]
         return build_error_response(f"{'.'.join(location)}: {first['msg']}", 400, param=location[0])

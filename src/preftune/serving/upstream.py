@@ -23,19 +23,25 @@ TEXT_PATH = "completions"
 CONNECT_SECONDS = 10.0
 SILENCE_SECONDS = 600.0
 """How long the endpoint may send nothing. It sends nothing until an answer that is not streamed is complete."""
-_FORWARDED_STATUSES = (400, 413, 422, 429, 503)
+_FORWARDED_STATUSES = (400, 402, 408, 409, 413, 422, 429, 503)
 """Errors that the client can act on. Others, such as a wrong key, are the server's and become 502."""
 
 JsonObject = dict[str, Any]
 
 
 class UpstreamError(UserError):
-    """The endpoint gave no completion. `status` is the HTTP status for the client."""
+    """The endpoint gave no completion. `status` is the HTTP status for the client.
 
-    def __init__(self, what: str, *, status: int = 502, retry_after: str | None = None) -> None:
+    `details` has the `code`, `param` and `type` of the endpoint's own error, on which clients act.
+    """
+
+    def __init__(
+        self, what: str, *, status: int = 502, retry_after: str | None = None, details: JsonObject | None = None
+    ) -> None:
         super().__init__(what)
         self.status = status
         self.retry_after = retry_after
+        self.details = {"code": "upstream_error", **(details or {})}
 
 
 class UpstreamModel:
@@ -69,15 +75,17 @@ class UpstreamModel:
             if "text/event-stream" not in response.headers.get("content-type", ""):
                 yield completion_to_chunk(self._parse_completion(await response.aread()))
                 return
-            is_complete = False
+            is_done = False
+            finished: set[str] = set()
             async for event in httpx2.EventSource(response):  # read to the end, so that the connection is reused
                 if event.data.strip() == "[DONE]":
-                    is_complete = True
+                    is_done = True
                 elif event.data.strip():
                     chunk = self._parse_completion(event.data.encode())
-                    is_complete = is_complete or any(choice.get("finish_reason") for choice in chunk["choices"])
+                    finished |= {str(choice.get("index")) for choice in chunk["choices"] if choice.get("finish_reason")}
                     yield chunk
-            if not is_complete:
+            requested = body["n"] if isinstance(body.get("n"), int) else 1
+            if not is_done and len(finished) < requested:  # some servers never send [DONE]
                 raise UpstreamError("the upstream model stopped in the middle of its answer")
 
     @asynccontextmanager
@@ -103,12 +111,15 @@ class UpstreamModel:
     def _describe_refusal(self, response: httpx2.Response, data: bytes) -> UpstreamError:
         status = response.status_code
         message = self._extract_message(data)
-        if status in (401, 403):  # such messages quote a part of the key
+        details = self._extract_details(data)
+        if status in (401, 403):  # such messages quote a part of the key, and the client's own key is not at fault
             message = t("Set {key} to its API key.", self.config.key_from)
+            details = {}
         return UpstreamError(
             t("the upstream model answers with status {status}: {message}", status, message),
             status=status if status in _FORWARDED_STATUSES else 502,
             retry_after=response.headers.get("retry-after"),
+            details=details,
         )
 
     def _parse_completion(self, data: bytes) -> JsonObject:
@@ -120,7 +131,22 @@ class UpstreamModel:
             choices = completion.get("choices")
             if isinstance(choices, list) and all(isinstance(choice, dict) for choice in choices):
                 return completion
-        raise UpstreamError(t("the upstream model sends no completion: {message}", self._extract_message(data)))
+        what = t("the upstream model sends no completion: {message}", self._extract_message(data))
+        raise UpstreamError(what, details=self._extract_details(data))
+
+    def _extract_details(self, data: bytes) -> JsonObject:
+        """Return the `code`, `param` and `type` of an error, which older vLLM servers do not nest under `error`."""
+        body = parse_json_or_text(data)
+        error = body.get("error", body) if isinstance(body, dict) else None
+        if not isinstance(error, dict):
+            return {}
+        details: JsonObject = {}
+        for name in ("code", "param", "type"):
+            if isinstance(error.get(name), str):
+                details[name] = self._redact(error[name])
+            elif isinstance(error.get(name), int):
+                details[name] = error[name]
+        return details
 
     def _extract_message(self, data: bytes) -> str:
         # Redact before the message is shortened, which could leave a part of the key.
