@@ -14,6 +14,7 @@ from preftune.models import fused, logprobs
 from preftune.models.attention import PACKED_ATTENTION_NAME
 from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
+from preftune.utils.device import DEVICE_PROFILES, DeviceProfile
 from tests import tiny
 
 BATCHES = [collate([tiny.record(20, (5, 8), seed=1)]), collate([tiny.record(9, (7, 30), seed=2)])]
@@ -30,7 +31,8 @@ def kernels(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
         return compile_it(function, backend="aot_eager", **options)
 
     monkeypatch.setattr(torch, "compile", compiled)
-    monkeypatch.setattr(fused, "GPUS", ("cpu",))
+    monkeypatch.setitem(DEVICE_PROFILES, "cpu", DeviceProfile(is_gpu=False, compiles=True))
+    monkeypatch.setattr("preftune.models.attention.get_device_profile", lambda device: DeviceProfile(is_gpu=False))
     fused._find_kernel_failure.cache_clear()
     yield seen
     fused.FusedKernelSwitch.on = False
@@ -125,7 +127,7 @@ def test_where_compiling_fails_the_model_runs_as_it_is_and_the_user_is_told(monk
         return arguments[0] * 1
 
     monkeypatch.setattr(fused, "norm", uncompiled)
-    monkeypatch.setattr(fused, "GPUS", ("cpu",))
+    monkeypatch.setitem(DEVICE_PROFILES, "cpu", DeviceProfile(is_gpu=False, compiles=True))
     fused._find_kernel_failure.cache_clear()
     notice = fused.enable_fused_kernels(tiny.model("llama"), torch.device("cpu"))
     assert notice is not None and "install gcc and python3-dev" in notice and not fused.FusedKernelSwitch.on

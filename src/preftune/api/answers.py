@@ -135,7 +135,7 @@ def _compute_kl_metric(
     compute = compute_dtype(request.precision, device)
 
     def compute_logprobs(model: load.ModelSource) -> Values:
-        policy = open_policy(model, compute=compute, device=device)
+        policy = open_policy(model, compute=compute, device=device, frozen=True)
         return compute_token_values(policy, tokenized, request.tokens_per_microbatch)
 
     policy_logprobs = compute_logprobs(source)

@@ -186,7 +186,7 @@ def evaluate_model(request: EvaluationRequest, console: Console, read: formats.D
     order_metrics: list[Figure] = []
     open_model = open_reward_model if is_reward_model else open_policy
     for model_source in filter(None, (source, reference)):
-        model = open_model(model_source, compute=compute, device=device)
+        model = open_model(model_source, compute=compute, device=device, frozen=True)
         notices += model.backbone.notices
         values.append(_run_model(model, model_source.name, data.tokenized, request, console, by_step=by_step))
         if isinstance(model, RewardModel) and not by_step:

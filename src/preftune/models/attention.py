@@ -24,8 +24,9 @@ from transformers import AttentionInterface, AttentionMaskInterface
 from preftune.data.packing.batch import PackedLayout, move_to_device
 from preftune.distributed.ulysses import SequenceGroup
 from preftune.models.cpu import with_cpu_kernel
-from preftune.models.fused import GPUS
+from preftune.models.fused import raise_recompile_limit
 from preftune.models.recurrent import SegmentTree
+from preftune.utils.device import get_device_profile
 
 PACKED_ATTENTION_NAME = "preftune_tree"
 BLOCK = 128
@@ -60,7 +61,7 @@ class PackedPlan:
         sinks: Tensor | None,
     ) -> Tensor:
         """Attend [H, T, d] queries over the row's [Hkv, T, d] keys, giving [H, T, d]; called once per layer."""
-        if q.device.type in GPUS:
+        if get_device_profile(q.device).compiles:
             return _flex_attention(q, k, v, self, window, scaling, softcap, sinks)
         return attention(q, k, v, self.layout, window, scaling, softcap, sinks)
 
@@ -259,9 +260,6 @@ def compile_flex_attention(backend: str = "inductor") -> Any:
     """Compile FlexAttention, which gives one kernel for each form of attention that a model has."""
     from torch.nn.attention.flex_attention import flex_attention
 
-    # PyTorch stops compiling beyond this limit. A model has up to two forms of attention, and one process may hold
-    # several models.
-    torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
     return torch.compile(flex_attention, fullgraph=True, backend=backend)
 
 
@@ -285,7 +283,7 @@ def _flex_attention(
 ) -> Tensor:
     from torch.nn.attention import flex_attention as flex
 
-    on_gpu = q.device.type in GPUS
+    on_gpu = get_device_profile(q.device).compiles
     attend = compile_flex_attention() if on_gpu else flex.flex_attention
     # Under autocast the rotary embedding returns fp32, and an fp32 kernel is 12 times slower.
     q = q.to(v.dtype)
@@ -293,6 +291,7 @@ def _flex_attention(
     score_mod = None if softcap is None else _make_softcap_score_mod(softcap)
     options: dict[str, Any] = {"kernel_options": None}
     if on_gpu:
+        raise_recompile_limit()
         options["kernel_options"] = choose_flex_kernel_options(q.shape[-1], _shared_memory_bytes(q.device))
     if sinks is not None:
         options["return_aux"] = flex.AuxRequest(lse=True)

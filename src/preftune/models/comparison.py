@@ -13,6 +13,7 @@ from preftune.data.packing.batch import Batch
 from preftune.losses.kl import divergence, with_rest
 from preftune.models.logprobs import CHUNK_BYTES, GPU_CHUNK_BYTES, KEPT_BYTES, apply_bias_and_softcap
 from preftune.models.policy import LanguageModel, get_language_head
+from preftune.utils.device import is_gpu
 
 SAVED_LOGIT_ARRAYS = 4
 """Number of logits-sized arrays that a comparison keeps for its backward pass."""
@@ -97,7 +98,7 @@ def compare_with_teacher(
     backward pass.
     """
     size = len(student.weight)
-    chunk_bytes = CHUNK_BYTES if student.hidden.device.type == "cpu" else GPU_CHUNK_BYTES
+    chunk_bytes = GPU_CHUNK_BYTES if is_gpu(student.hidden.device) else CHUNK_BYTES
     chunks = _split_rows(len(targets), size, chunk_bytes)
     if SAVED_LOGIT_ARRAYS * len(targets) * size * 4 <= KEPT_BYTES or not torch.is_grad_enabled():
         parts = [_compare_chunk(student, targets, teacher, mix, rows) for rows in chunks]

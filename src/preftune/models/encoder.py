@@ -15,6 +15,7 @@ from preftune.data.packing.batch import Batch
 from preftune.models.load import find_score_head
 from preftune.models.policy import Backbone, RewardModel, to_padded_rows
 from preftune.models.scoring import Scoring
+from preftune.utils.device import is_gpu
 
 FORWARD_PASS_COST = {"cpu": 48}
 """The fixed cost of one more forward pass, in tokens, by device type."""
@@ -82,7 +83,7 @@ class EncoderBackbone(Backbone):
     def _get_pass_cost(self) -> float:
         if not self.allows_padding:
             return 0.5  # less than one padding token, so only rows of equal length share a pass
-        return FORWARD_PASS_COST.get(self.device.type, ACCELERATOR_FORWARD_PASS_COST)
+        return ACCELERATOR_FORWARD_PASS_COST if is_gpu(self.device) else FORWARD_PASS_COST["cpu"]
 
 
 class EncoderRewardModel(RewardModel):

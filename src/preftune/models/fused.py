@@ -12,6 +12,7 @@ import functools
 import inspect
 import re
 import sys
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -22,10 +23,14 @@ from torch import Tensor, nn
 from torch._subclasses.fake_tensor import unset_fake_temporarily
 
 from preftune.language import t
+from preftune.utils.device import DEVICE_PROFILES, get_device_profile
 
 Function = TypeVar("Function", bound=Callable[..., Tensor])
-GPUS = ("cuda", "xpu")
+GPUS = tuple(kind for kind, profile in DEVICE_PROFILES.items() if profile.compiles)
 """Device types for which torch.compile generates kernels."""
+RECOMPILE_LIMIT = 256
+"""Graphs per compiled function. It needs one for each dtype, gradient mode and size of 1; PyTorch allows 8."""
+_thread_state = threading.local()
 PRE_NORM_PATTERN = re.compile(r"residual = (\w+)\s+\1 = self\.(\w+)\(\1\)\n")
 """Matches the source of a pre-norm layer, which continues with its normed input and keeps the input as residual."""
 ROPE_FUNCTION_NAME = "apply_rotary_pos_emb"
@@ -40,7 +45,14 @@ class FusedKernelSwitch:
 
 def uses_fused_kernels(tensor: Tensor) -> bool:
     """Return whether functions decorated with `compile_on_gpu` run compiled on this tensor."""
-    return FusedKernelSwitch.on and tensor.device.type in GPUS
+    return FusedKernelSwitch.on and get_device_profile(tensor.device).compiles
+
+
+def raise_recompile_limit() -> None:
+    """Allow `RECOMPILE_LIMIT` graphs in the calling thread. PyTorch keeps this setting per thread."""
+    if not getattr(_thread_state, "has_limit", False):
+        torch._dynamo.config.recompile_limit = max(RECOMPILE_LIMIT, torch._dynamo.config.recompile_limit)
+        _thread_state.has_limit = True
 
 
 def compile_on_gpu(plain: Function) -> Function:
@@ -48,12 +60,12 @@ def compile_on_gpu(plain: Function) -> Function:
 
     @functools.cache
     def compiled() -> Callable[..., Tensor]:
-        torch._dynamo.config.recompile_limit = max(64, torch._dynamo.config.recompile_limit)
         return torch.compile(plain, dynamic=True, fullgraph=True)
 
     @functools.wraps(plain)
     def call(*arguments: Any) -> Tensor:
         if uses_fused_kernels(arguments[0]):
+            raise_recompile_limit()
             return compiled()(*arguments)
         return plain(*arguments)
 
@@ -169,7 +181,7 @@ def enable_fused_kernels(model: nn.Module, device: torch.device) -> str | None:
     Returns a notice for the user if the kernels don't work on this GPU. The model's weights may be on any device, or
     missing.
     """
-    if device.type not in GPUS:
+    if not get_device_profile(device).compiles:
         return None
     reason = _find_kernel_failure(device)
     if reason:

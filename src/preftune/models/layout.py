@@ -19,6 +19,7 @@ from preftune.models.fused import get_missing_compiler_hint
 from preftune.models.load import ModelSource, read_config
 from preftune.models.policy import Backbone, LanguageModel, RewardModel
 from preftune.models.rounding import HIDDEN_STATE_TOLERANCE
+from preftune.utils.device import is_gpu
 
 SHORT_PROBE_SHAPES = ((7, (4, 2, 5)), (3, (6,)))
 LONG_PROBE_SHAPES = ((40, (30, 20, 35)), (50, (60,)), (20, (45, 25)))
@@ -123,7 +124,7 @@ def choose_layout(model: LanguageModel | RewardModel, *, backward: bool = False)
     supported.
     """
     vocabulary = min(model.hf.config.get_text_config().vocab_size, 1000)
-    shapes = SHORT_PROBE_SHAPES if model.backbone.device.type == "cpu" else LONG_PROBE_SHAPES
+    shapes = LONG_PROBE_SHAPES if is_gpu(model.backbone.device) else SHORT_PROBE_SHAPES
     tokenized = make_probe_records(vocabulary, shapes)
     if model.backbone.packed:
         reason = _find_packing_failure(model, tokenized, backward)

@@ -11,6 +11,7 @@ from torch.utils.checkpoint import checkpoint
 from preftune.models.cpu import with_cpu_kernel
 from preftune.models.fused import logprobs_and_entropy, uses_fused_kernels
 from preftune.models.token_rows import TokenRows
+from preftune.utils.device import is_gpu
 
 CHUNK_BYTES = 128 * 2**20
 """Size of the fp32 logits computed at once. A chunk's logits are recomputed in the backward pass."""
@@ -42,7 +43,7 @@ def chunked_logprobs(
     options = (bias, scale, softcap, compute, with_entropy, token_rows)
     if len(hidden) * len(weight) * compute.itemsize <= KEPT_BYTES:
         return _chunk_logprobs(hidden, weight, targets, *options)
-    chunk_bytes = CHUNK_BYTES if hidden.device.type == "cpu" else GPU_CHUNK_BYTES
+    chunk_bytes = GPU_CHUNK_BYTES if is_gpu(hidden.device) else CHUNK_BYTES
     rows = max(1, chunk_bytes // (4 * len(weight)))
     chunks = zip(hidden.split(rows), targets.split(rows), strict=True)
     cast = weight.detach().to(compute)  # cast once, not for each chunk in each direction

@@ -43,6 +43,7 @@ from preftune.models.lora import LoraAdapter, quantise_to_nf4, set_dequantisatio
 from preftune.models.policy import LanguageModel, RewardModel, freeze_model
 from preftune.models.scoring import Scoring
 from preftune.models.train_mode import disable_training_noise
+from preftune.utils.device import is_gpu
 
 
 def open_policy(
@@ -128,8 +129,9 @@ def open_reward_model(
             line = "transformers has no reward models of type {type}: only Preftune can load the one that is saved."
             reward.backbone.notices.append(t(line, inner.config.model_type))
     if frozen:
-        # Use the smaller dtype only if the weights were saved in it, so that nothing is rounded.
-        dtype = compute if getattr(reward.hf, "preftune_dtype", None) == compute else torch.float32
+        # A model whose head is trained is saved again, so its weights must not be rounded. Scores are the same anyway.
+        is_exact = getattr(reward.hf, "preftune_dtype", None) == compute
+        dtype = compute if is_exact or new_head is None else torch.float32
         freeze_model(reward.hf, dtype, reward.head)
         reward.head.requires_grad_(True)
     _prepare_model(reward, device, lora, recompute_activations)
@@ -188,7 +190,7 @@ def _prepare_model(
         model.backbone.notices.append(notice)
     trainable = lora is not None or any(parameter.requires_grad for parameter in model.parameters())
     with _refusing_unknown_architectures(model.hf):
-        notice = choose_layout(model, backward=trainable and model.backbone.device.type != "cpu")
+        notice = choose_layout(model, backward=trainable and is_gpu(model.backbone.device))
     if notice:
         model.backbone.notices.append(notice)
     _add_adapter(model, lora)
@@ -238,6 +240,7 @@ def build_meta_model(
     In a `frozen` model only the score head is trained.
     """
     disable_dropout(architecture)
+    saved_dtype = getattr(architecture, "dtype", None)
     if is_encoder_config(architecture):
         architecture.num_labels = 1
         with torch.device("meta"):
@@ -258,7 +261,7 @@ def build_meta_model(
     linear = [layer.weight.numel() for layer in inner.modules() if type(layer) is nn.Linear and layer not in heads]
     if frozen and isinstance(model, RewardModel):
         inner.requires_grad_(False)
-    if lora is not None:
+    if lora is not None or (frozen and saved_dtype == compute):
         freeze_model(inner, compute)
     with torch.device("meta"):
         _add_adapter(model, lora)

@@ -36,6 +36,7 @@ from preftune.models.router import Routers
 from preftune.models.scoring import Scoring, read_scoring
 from preftune.models.token_rows import get_active_token_rows
 from preftune.models.vision import verify_image_packing
+from preftune.utils.device import is_gpu
 
 
 class Backbone(nn.Module):
@@ -203,7 +204,7 @@ class Backbone(nn.Module):
             ids = group.own(ids)
             positions = group.own(positions)
         mask = None
-        if self.device.type != "cpu":
+        if is_gpu(self.device):
             # Without a mask, transformers derives one from the positions, which waits for the GPU.
             mask = torch.ones_like(ids, dtype=torch.bool)[None]
         images = batch.images

@@ -8,11 +8,12 @@ from transformers import PreTrainedModel
 
 from preftune.config.run import RunConfig
 from preftune.errors import UserError
+from preftune.utils.device import get_device_profile
 
 
 def require_offload_device(config: RunConfig, device: torch.device) -> None:
     """Raise UserError if activations are to be offloaded from a device that has no memory of its own."""
-    if config.offloads_activations and device.type in ("cpu", "mps"):
+    if config.offloads_activations and not get_device_profile(device).has_own_memory:
         what = "this device shares the CPU's memory, so offloading activations saves nothing"
         raise UserError(what, where="offload", fix="Set it to none.")
 

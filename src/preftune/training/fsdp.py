@@ -27,7 +27,7 @@ from preftune.models.fused import enable_fused_kernels
 from preftune.models.layout import describe_padded_fallback, find_attention_kernel_failure
 from preftune.models.policy import Backbone
 from preftune.models.vision import find_non_text_modules
-from preftune.utils.device import get_memory_info
+from preftune.utils.device import get_memory_info, is_gpu
 
 M = TypeVar("M", bound=nn.Module)
 FORWARD_METHODS = ("states", "with_logprobs", "token_scores", "outputs", "values")
@@ -62,7 +62,7 @@ def load_distributed_model(
     for part in structure.modules():
         if isinstance(part, PreTrainedModel):  # transformers registers this only in the process that loads a model
             output_capturing._CAN_RECORD_REGISTRY[part] = part._can_record_outputs
-    if world.device.type != "cpu":
+    if is_gpu(world.device):
         adapt_to_device(structure, world)
     model = copy.deepcopy(structure)
     sources = {}

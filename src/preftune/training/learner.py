@@ -27,7 +27,7 @@ from preftune.training.experts import ExpertBalancer, make_expert_balancer
 from preftune.training.fsdp import free_gathered_weights, is_sharded
 from preftune.training.optimizer import get_optimizer_state, load_optimizer_state
 from preftune.training.reference import MovingReference, Reference, RunningAverage
-from preftune.utils.device import float64_device
+from preftune.utils.device import float64_device, is_gpu
 
 
 class Interrupted(Exception):
@@ -124,7 +124,7 @@ class BaseLearner(ABC):
             for loss, metrics in self.losses(records, index, should_stop):
                 # With FSDP or sequence parallelism every rank must join each backward pass.
                 # On a GPU, testing the loss would force a synchronization.
-                if self.sharded or self.world.sequence or loss.device.type != "cpu" or loss.isfinite():
+                if self.sharded or self.world.sequence or is_gpu(loss.device) or loss.isfinite():
                     loss.backward()
                 sums.add(loss, metrics)
                 del loss, metrics  # else their graph would stay in memory during the next forward pass

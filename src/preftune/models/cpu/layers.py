@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from preftune.models import fused
 from preftune.models.cpu import cpu_kernels_enabled
 from preftune.models.fused import get_patched_formula, replace_forwards
+from preftune.utils.device import is_gpu
 
 
 class RMSNorm(torch.autograd.Function):
@@ -63,7 +64,7 @@ def memory_efficient_rms_norm(x: Tensor, weight: Tensor, eps: float) -> Tensor:
 
 def use_memory_efficient_layers(model: nn.Module) -> None:
     """Patch a CPU model's norms and feed-forward blocks in place, if they have a known form."""
-    if cpu_kernels_enabled() and all(parameter.device.type == "cpu" for parameter in model.parameters()):
+    if cpu_kernels_enabled() and not any(is_gpu(parameter.device) for parameter in model.parameters()):
         replace_forwards(model, norms=(memory_efficient_rms_norm,), gates=(GatedSiLU.apply,))
 
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from preftune.data.packing.batch import PackedLayout
 from preftune.models.cpu import kernels
+from preftune.utils.device import is_gpu
 
 NO_WINDOW = 2**40
 
@@ -46,7 +47,7 @@ def _run_kernel(kernel: Any, *arguments: Any) -> None:
 
 def _supported_dtype(*tensors: Tensor) -> torch.dtype | None:
     """Return the last tensor's dtype if the kernels support all tensors (float32 or bf16 on a CPU), else None."""
-    supported = all(x.device.type == "cpu" and x.dtype in (torch.float32, torch.bfloat16) for x in tensors)
+    supported = all(not is_gpu(x.device) and x.dtype in (torch.float32, torch.bfloat16) for x in tensors)
     return tensors[-1].dtype if supported else None
 
 

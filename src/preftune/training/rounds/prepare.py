@@ -92,7 +92,7 @@ class RoundsRun(PreparedRun):
         )
         yield CheckResult("judge", True, "answers for a response to the first prompt")
         yield from self.verifiers.list_results()
-        policy = open_policy(self.source, compute=self.compute, device=self.device)
+        policy = open_policy(self.source, compute=self.compute, device=self.device, frozen=True)
         yield CheckResult(
             "packed = padded", True, listed(policy.backbone.notices, " ") or "hidden states of both layouts agree"
         )
