@@ -9,7 +9,7 @@ import copy
 import importlib.util
 import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -23,6 +23,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import flop_registry
 
 from preftune.config.online import OnlineConfig
+from preftune.config.rollout import EngineName
 from preftune.config.run import RunConfig
 from preftune.data.packing.batch import collate
 from preftune.data.packing.tokenized_record import TokenizedRecord
@@ -30,16 +31,27 @@ from preftune.distributed.ulysses import SequenceGroup
 from preftune.methods import find_method
 from preftune.methods.distillation import DistillationConfig
 from preftune.models import logprobs
-from preftune.models.architecture import count_kv_values_per_token
 from preftune.models.cpu import COMPILED, cpu_kernels_enabled
 from preftune.models.cpu.layers import use_memory_efficient_layers
 from preftune.models.load import ModelSource, locate_model, read_config
 from preftune.models.open import build_meta_model
 from preftune.models.policy import LanguageModel, RewardModel
 from preftune.sampling.engine import choose_cache_bytes
-from preftune.utils.device import CPU, get_memory_info
+from preftune.training.inference_memory import (
+    FP32_BYTES,
+    VLLM_ASLEEP_BYTES,
+    can_read_architecture,
+    estimate_builtin_sampler,
+    estimate_frozen_bytes,
+    estimate_head_copy_bytes,
+    estimate_judges,
+    estimate_rollout_cache_bytes,
+    estimate_vllm,
+    list_judge_models,
+    read_architecture,
+)
+from preftune.utils.device import CPU, get_memory_info, is_gpu
 
-FP32_BYTES = 4
 NF4_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)
 """Bytes per 4-bit weight, including its share of the scales."""
 ADAM_8BIT_BYTES = 2 * (1 + 4 / 256)
@@ -52,6 +64,11 @@ MAX_REPLICA_SHARE = 0.85
 """Largest share of a GPU's memory that a replica may fill before the model is sharded instead."""
 TRACED_LAYER_COUNTS = (2, 4)
 """Layer counts of the two models that are traced. Memory grows linearly with further layers."""
+VLLM_ASLEEP = "vLLM, asleep"
+TRAINING_ONLY_PARTS = ("gradients", "activations", VLLM_ASLEEP)
+"""Components that a GPU does not hold while it samples."""
+UNCERTAIN_PARTS = ("activations", "KV cache", "gathered layers", "vLLM's KV cache", "vLLM's workspace", VLLM_ASLEEP)
+"""Components that depend on the data or rest on assumptions. The others follow from the models' shapes."""
 
 
 MicrobatchSource = Callable[[int], Sequence[TokenizedRecord]]
@@ -65,14 +82,36 @@ class MemoryEstimate:
     """A run's peak memory in bytes by component, and its FLOPs per token."""
 
     parts: dict[str, float]
+    """Memory during a training step."""
     operations: float
     gathered: float = 0.0
     """Bytes of a sharded model that a process temporarily holds in full."""
+    sampling: dict[str, float] = field(default_factory=dict)
+    """What takes the place of `TRAINING_ONLY_PARTS` while the run samples, if the two take turns."""
+
+    @property
+    def phases(self) -> list[dict[str, float]]:
+        """The memory by component while training and, if that differs, while sampling."""
+        if not self.sampling:
+            return [self.parts]
+        resident = {name: size for name, size in self.parts.items() if name not in TRAINING_ONLY_PARTS}
+        return [self.parts, resident | self.sampling]
+
+    @property
+    def peak_parts(self) -> dict[str, float]:
+        """The components of the phase that needs most."""
+        return max(self.phases, key=lambda parts: sum(parts.values()))
+
+    @property
+    def certain_parts(self) -> dict[str, float]:
+        """The components that the run holds at one time whatever its data is."""
+        phases = [{name: size for name, size in parts.items() if name not in UNCERTAIN_PARTS} for parts in self.phases]
+        return max(phases, key=lambda parts: sum(parts.values()))
 
     @property
     def total(self) -> float:
         """The peak in bytes."""
-        return sum(self.parts.values())
+        return sum(self.peak_parts.values())
 
 
 def make_typical_records(config: RunConfig) -> MicrobatchSource:
@@ -101,7 +140,7 @@ def lora_replica_fits(config: RunConfig, compute: torch.dtype, device: torch.dev
     try:
         with torch.random.fork_rng(devices=[]):
             whole = estimate_memory(
-                config, make_typical_records(config)(config.tokens_per_microbatch), compute, on_cpu=device.type == "cpu"
+                config, make_typical_records(config)(config.tokens_per_microbatch), compute, on_cpu=not is_gpu(device)
             )
     except Exception:  # an architecture that cannot be planned
         return False
@@ -109,16 +148,133 @@ def lora_replica_fits(config: RunConfig, compute: torch.dtype, device: torch.dev
 
 
 def estimate_memory(
-    config: RunConfig, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, *, on_cpu: bool, program: float = 0.0
+    config: RunConfig,
+    tokenized: Sequence[TokenizedRecord],
+    compute: torch.dtype,
+    *,
+    on_cpu: bool,
+    program: float = 0.0,
+    available: float = 0.0,
 ) -> MemoryEstimate:
-    """Estimate the peak memory with `tokenized` as the largest micro-batch. `program` is what Python itself uses."""
+    """Estimate the peak memory with `tokenized` as the largest micro-batch.
+
+    `program` is what Python itself uses. `available` is the GPU's memory, with which the default KV cache grows.
+    """
     method = find_method(config.use or "")
-    source = locate_model(config.model)
+    is_reward_model = method.loss is not None and method.loss.model == "reward"
+    size = _trace_model(config, config.model, tokenized, compute, on_cpu, reward=is_reward_model)
+    trained = size["trained"]
+    parts = _estimate_trained_model(config, size, compute)
+    if config.average is not None:
+        parts["average of the weights"] = trained * FP32_BYTES
+    compares = type(config).uses_reference(config.method) and (
+        not isinstance(config, OnlineConfig) or config.has_reference
+    )
+    if config.reference_sync is not None:
+        parts["reference model"] = trained * FP32_BYTES
+    elif compares and not config.cache_reference and (config.lora is None or config.reference):
+        reference = config.reference if config.reference and can_read_architecture(config.reference) else config.model
+        parts["reference model"] = estimate_frozen_bytes(reference, compute)
+    if isinstance(config, DistillationConfig) and config.teacher.loaded:
+        parts["teacher"] = sum(estimate_frozen_bytes(name, compute) for name in config.teacher.loaded)
+    activations = _highest_stage(size, "peak")
+    if method.policy_gradient is not None and method.policy_gradient.critic and config.method.critic != "shared":
+        critic = _trace_model(config, _guess_critic(config), tokenized, compute, on_cpu, reward=True)
+        parts["critic"] = sum(_estimate_trained_model(config, critic, compute).values())
+        activations += critic["kept"]  # both forward passes come before the backward pass
+    judge_weights, judge_activations = estimate_judges(config, compute)
+    if judge_weights:
+        parts["judge"] = judge_weights
+    parts["activations"] = max(activations, judge_activations)
+    if on_cpu:  # the allocator returns nothing to the system, so both kinds of blocks stay at their highest
+        highest_of_each = _highest_stage(size, "small") + _highest_stage(size, "large")
+        parts["freed, not reused"] = highest_of_each - _highest_stage(size, "peak")
+    if program:
+        parts["program"] = program
+    reference_operations = size["forward"] if compares else 0
+    operations = (size["operations"] + reference_operations) / size["tokens"]
+    estimate = MemoryEstimate(parts, operations, size["gathered"] * 2 * FP32_BYTES)
+    if not hasattr(config, "rollout"):
+        return estimate
+    if config.rollout.engine is EngineName.vllm:
+        return _add_vllm(estimate, config, size, compute, on_cpu)
+    return _add_builtin_sampler(estimate, config, size, compute, on_cpu, available)
+
+
+def _estimate_trained_model(config: RunConfig, size: dict[str, float], compute: torch.dtype) -> dict[str, float]:
+    """Return the bytes of a trained model's weights, gradients and optimizer state."""
+    trained = size["trained"]
+    frozen = size["frozen_bytes"]
+    if config.lora is not None and config.lora.base == "nf4":  # one layer is dequantized at a time
+        frozen += size["linear"] * (NF4_BYTES - compute.itemsize) + size["largest"] * compute.itemsize
+    return {
+        "weights": trained * FP32_BYTES + frozen,
+        "gradients": trained * FP32_BYTES,
+        "optimizer state": trained * _optimizer_bytes_per_weight(config),
+    }
+
+
+def _guess_critic(config: Any) -> str:
+    """Return the model that a separate critic starts from. Unlike the run, this does not compare the tokenizers."""
+    wanted = config.method.critic
+    if wanted not in ("auto", "policy"):
+        return str(wanted if can_read_architecture(wanted) else config.model)
+    judge = config.judge.use
+    if wanted == "policy" or (judge, True) not in list_judge_models(config) or not can_read_architecture(judge):
+        return str(config.model)
+    policy, reward_model = (read_architecture(name).get_text_config() for name in (config.model, judge))
+    return str(judge if policy.vocab_size == reward_model.vocab_size else config.model)
+
+
+def _add_vllm(
+    estimate: MemoryEstimate, config: Any, size: dict[str, float], compute: torch.dtype, on_cpu: bool
+) -> MemoryEstimate:
+    """Add a vLLM server that shares the device with the trainer. On a GPU it sleeps during synchronous training."""
+    has_own_gpus = config.rollout.vllm.addresses or (config.cluster is not None and config.cluster.samplers)
+    if has_own_gpus or not isinstance(config, OnlineConfig):  # iterated methods stop it before they train
+        return estimate
+    server = estimate_vllm(config, compute, size["all"])
+    if on_cpu or config.rollout.asynchronous:
+        return replace(estimate, parts=estimate.parts | server)
+    return replace(estimate, parts=estimate.parts | {VLLM_ASLEEP: VLLM_ASLEEP_BYTES}, sampling=server)
+
+
+def _add_builtin_sampler(
+    estimate: MemoryEstimate, config: Any, size: dict[str, float], compute: torch.dtype, on_cpu: bool, available: float
+) -> MemoryEstimate:
+    """Add the built-in engine. On a GPU it takes turns with training, while a CPU process keeps what it has freed."""
+    if on_cpu:
+        cache = min(choose_cache_bytes(config.rollout.cache_gb, CPU), estimate_rollout_cache_bytes(config, compute))
+        parts = estimate.parts | {"KV cache": cache}
+        if getattr(config.rollout, "asynchronous", False):
+            parts["copy for sampling"] = parts["weights"]
+        return replace(estimate, parts=parts)
+    resident = sum(part for name, part in estimate.parts.items() if name not in TRAINING_ONLY_PARTS)
+    sampling = estimate_builtin_sampler(config, compute, available - resident)
+    is_trained = config.lora is None
+    copies: float = estimate_head_copy_bytes(read_architecture(config.model), compute, trained=is_trained)
+    if is_trained and compute != torch.float32:
+        copies += size["linear"] * compute.itemsize
+    if copies:
+        sampling["copy for sampling"] = copies
+    return replace(estimate, sampling=sampling)
+
+
+def _trace_model(
+    config: RunConfig,
+    model: str,
+    tokenized: Sequence[TokenizedRecord],
+    compute: torch.dtype,
+    on_cpu: bool,
+    *,
+    reward: bool,
+) -> dict[str, float]:
+    """Return the cached sizes and FLOPs of training this model, as a language model or as a `reward` model."""
     adapter = config.lora and config.lora.model_copy(update={"base": "auto"})
     has_images = tuple(record.images is not None for record in tokenized)
     key = (
-        method.name,
-        config.model,
+        reward,
+        model,
         adapter,
         config.gradient_checkpointing,
         config.offloads_activations,
@@ -130,46 +286,8 @@ def estimate_memory(
         on_cpu,
     )
     if key not in _TRACE_CACHE:
-        _TRACE_CACHE[key] = _extrapolate_sizes(config, source, tokenized, compute, on_cpu)
-    size = _TRACE_CACHE[key]
-    trained = size["trained"]
-    frozen = size["frozen_bytes"]
-    if config.lora is not None and config.lora.base == "nf4":  # one layer is dequantized at a time
-        frozen += size["linear"] * (NF4_BYTES - compute.itemsize) + size["largest"] * compute.itemsize
-    state = _optimizer_bytes_per_weight(config)
-    parts = {
-        "weights": trained * FP32_BYTES + frozen,
-        "gradients": trained * FP32_BYTES,
-        "optimizer state": trained * state,
-    }
-    if config.average is not None:
-        parts["average of the weights"] = trained * FP32_BYTES
-    compares = type(config).uses_reference(config.method) and (
-        not isinstance(config, OnlineConfig) or config.has_reference
-    )
-    copy_of_policy = size["linear"] * compute.itemsize + (size["all"] - size["linear"]) * FP32_BYTES
-    if config.reference_sync is not None:
-        parts["reference model"] = trained * FP32_BYTES
-    elif compares and not config.cache_reference and (config.lora is None or config.reference):
-        parts["reference model"] = copy_of_policy
-    if isinstance(config, DistillationConfig) and config.teacher.loaded:
-        parts["teacher"] = sum(_estimate_frozen_bytes(locate_model(name), compute) for name in config.teacher.loaded)
-    if method.policy_gradient is not None and method.policy_gradient.critic and config.method.critic != "shared":
-        parts["critic"] = parts["weights"] + parts["gradients"] + parts["optimizer state"]
-    if hasattr(config, "rollout") and config.rollout.engine == "local":
-        parts["KV cache"] = min(
-            choose_cache_bytes(config.rollout.cache_gb, CPU), _estimate_kv_cache_bytes(config, source, compute)
-        )
-    parts["activations"] = _highest_stage(size, "peak")
-    if on_cpu:  # the allocator returns nothing to the system, so both kinds of blocks stay at their highest
-        parts["freed, not reused"] = (
-            _highest_stage(size, "small") + _highest_stage(size, "large") - parts["activations"]
-        )
-    if program:
-        parts["program"] = program
-    reference_operations = size["forward"] if compares else 0
-    operations = (size["operations"] + reference_operations) / size["tokens"]
-    return MemoryEstimate(parts, operations, size["gathered"] * 2 * FP32_BYTES)
+        _TRACE_CACHE[key] = _extrapolate_sizes(config, locate_model(model), tokenized, compute, on_cpu, reward)
+    return _TRACE_CACHE[key]
 
 
 def _optimizer_bytes_per_weight(config: RunConfig) -> float:
@@ -185,33 +303,6 @@ def _highest_stage(size: dict[str, float], kind: str) -> float:
     return max(value for name, value in size.items() if name.startswith(f"{kind} in"))
 
 
-def _estimate_frozen_bytes(source: ModelSource, compute: torch.dtype) -> float:
-    """Estimate the bytes of a frozen model by extrapolating from two shallow ones."""
-    whole = read_config(_base_source(source).plain)
-    layers = whole.get_text_config().num_hidden_layers
-    sizes = []
-    layer_counts = TRACED_LAYER_COUNTS if layers > TRACED_LAYER_COUNTS[1] else (layers, layers)
-    for count in layer_counts:
-        model, linear = build_meta_model(
-            truncate_layers(whole, count), reward=False, compute=compute, lora=None, recompute_activations=False
-        )
-        sizes.append(
-            sum(linear) * compute.itemsize + (sum(p.numel() for p in model.parameters()) - sum(linear)) * FP32_BYTES
-        )
-    return float(
-        sizes[0]
-        + (sizes[1] - sizes[0]) / (TRACED_LAYER_COUNTS[1] - TRACED_LAYER_COUNTS[0]) * (layers - TRACED_LAYER_COUNTS[0])
-    )
-
-
-def _estimate_kv_cache_bytes(config: Any, source: ModelSource, compute: torch.dtype) -> float:
-    """Return the bytes of the KV cache of a whole rollout: each prompt once, and its responses."""
-    values_per_token = count_kv_values_per_token(read_config(_base_source(source).plain))
-    sampled = config.rollout.n * config.rollout.max_new_tokens
-    tokens = config.prompts_per_rollout * (max(1, config.max_length - config.rollout.max_new_tokens) + sampled)
-    return float(values_per_token * compute.itemsize * tokens)
-
-
 def _base_source(source: ModelSource) -> ModelSource:
     """Return the base model if the source is an adapter, otherwise the source itself."""
     while source.base is not None:
@@ -220,15 +311,21 @@ def _base_source(source: ModelSource) -> ModelSource:
 
 
 def _extrapolate_sizes(
-    config: RunConfig, source: ModelSource, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, on_cpu: bool
+    config: RunConfig,
+    source: ModelSource,
+    tokenized: Sequence[TokenizedRecord],
+    compute: torch.dtype,
+    on_cpu: bool,
+    reward: bool = False,
 ) -> dict[str, float]:
     """Estimate the sizes of the full model by extrapolating from two shallow ones."""
     whole = read_config(_base_source(source).plain)
     layers = whole.get_text_config().num_hidden_layers
     if layers <= TRACED_LAYER_COUNTS[1]:
-        return _trace_microbatch(config, whole, tokenized, compute, on_cpu)
+        return _trace_microbatch(config, whole, tokenized, compute, on_cpu, reward)
     few, more = (
-        _trace_microbatch(config, truncate_layers(whole, n), tokenized, compute, on_cpu) for n in TRACED_LAYER_COUNTS
+        _trace_microbatch(config, truncate_layers(whole, n), tokenized, compute, on_cpu, reward)
+        for n in TRACED_LAYER_COUNTS
     )
     per_layer = {name: (more[name] - few[name]) / (TRACED_LAYER_COUNTS[1] - TRACED_LAYER_COUNTS[0]) for name in few}
     size = {name: few[name] + per_layer[name] * (layers - TRACED_LAYER_COUNTS[0]) for name in few}
@@ -248,10 +345,14 @@ def truncate_layers(config: Any, layers: int) -> Any:
 
 
 def _trace_microbatch(
-    config: RunConfig, architecture: Any, tokenized: Sequence[TokenizedRecord], compute: torch.dtype, on_cpu: bool
+    config: RunConfig,
+    architecture: Any,
+    tokenized: Sequence[TokenizedRecord],
+    compute: torch.dtype,
+    on_cpu: bool,
+    reward: bool = False,
 ) -> dict[str, float]:
     """Trace the forward and backward pass of one micro-batch, and return its sizes and FLOPs."""
-    loss = find_method(config.use or "").loss
     processes = config.sequence_parallel
     batch = replace(collate(tokenized), sequence=SequenceGroup(processes) if processes > 1 else None)
     mode = FakeTensorMode(allow_non_fake_inputs=True)
@@ -265,7 +366,7 @@ def _trace_microbatch(
     try:
         model, linear = build_meta_model(
             architecture,
-            reward=loss is not None and loss.model == "reward",
+            reward=reward,
             compute=compute,
             lora=config.lora,
             recompute_activations=config.gradient_checkpointing,
@@ -286,6 +387,7 @@ def _trace_microbatch(
         with ledger:
             outputs: Tensor = model.train()(batch if isinstance(model, RewardModel) else batch.predicting)
             forward = ledger.operations
+            kept = ledger.now
             outputs.sum().backward()
     finally:
         COMPILED.stand_ins = saved_stand_ins
@@ -298,6 +400,7 @@ def _trace_microbatch(
         "largest": max(linear, default=0),
         "gathered": sum(p.numel() for p in model.parameters()),
         **{f"{kind} in {stage}": peak for (stage, kind), peak in ledger.peaks.items() if stage != "other layers"},
+        "kept": kept,
         "forward": forward,
         "operations": ledger.operations,
         "tokens": batch.tokens / processes,

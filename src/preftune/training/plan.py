@@ -15,6 +15,8 @@ from rich.console import Console
 from rich.table import Table
 from transformers import AutoModelForCausalLM, LlamaConfig
 
+from preftune.config.online import OnlineConfig
+from preftune.config.rollout import EngineName
 from preftune.config.run import LoraConfig, RunConfig
 from preftune.data.held_out import read_splits
 from preftune.data.packing.batch import collate, plan_microbatches
@@ -22,7 +24,7 @@ from preftune.data.packing.order import steps_per_epoch
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.distributed.world import require_sequence_parallel_divides
 from preftune.errors import UserError
-from preftune.language import plural, t
+from preftune.language import listed, plural, t
 from preftune.methods import find_method
 from preftune.models import load
 from preftune.models.attention import PACKED_ATTENTION_NAME
@@ -32,6 +34,13 @@ from preftune.models.lora import LoraAdapter
 from preftune.models.policy import LanguageModel
 from preftune.models.vision import is_vision_language_model
 from preftune.runs.resume import MUTABLE_ON_RESUME, ResumeState
+from preftune.training.engine_choice import Config, choose_engine, is_engine_auto
+from preftune.training.inference_memory import (
+    can_read_architecture,
+    estimate_frozen_bytes,
+    estimate_inference_bytes,
+    list_judge_models,
+)
 from preftune.training.memory import (
     CUDA_RESERVED_BYTES,
     MemoryEstimate,
@@ -41,7 +50,7 @@ from preftune.training.memory import (
     replica_fits,
 )
 from preftune.training.setup import load_training_tokenizer, tokenize_for_loss
-from preftune.utils.device import compute_dtype, find_device, get_memory_info
+from preftune.utils.device import compute_dtype, find_device, get_device_profile, get_memory_info, is_gpu
 from preftune.utils.progress import format_clock
 
 GIB = 2**30
@@ -50,6 +59,17 @@ TINY_MODEL_CONFIG = LlamaConfig(
 )
 FLOPS_UTILIZATION = {"cpu": 0.5, "cuda": 0.4}
 """Share of the throughput of a large matmul that a training step reaches (model FLOPs utilization)."""
+SHARDED_PARTS = (
+    "weights",
+    "gradients",
+    "optimizer state",
+    "average of the weights",
+    "reference model",
+    "teacher",
+    "critic",
+    "freed, not reused",
+)
+"""Components of which each process holds a share under FSDP. Judges and samplers are whole."""
 
 
 @dataclass(frozen=True)
@@ -71,7 +91,7 @@ def measure_program_memory(device: torch.device, compute: torch.dtype, lora: Lor
 
     They are measured after a step of a tiny model, since PyTorch and numba load some libraries on first use.
     """
-    if device.type != "cpu":
+    if is_gpu(device):
         return 0.0
     tiny = AutoModelForCausalLM.from_config(
         TINY_MODEL_CONFIG, attn_implementation=PACKED_ATTENTION_NAME, dtype=torch.float32
@@ -96,7 +116,7 @@ def measure_local_machine(config: RunConfig, *, speed: bool = True, program: boo
     taken = 0.0
     if program:
         taken = measure_program_memory(device, compute, config.lora)
-    if device.type == "cpu":
+    if not is_gpu(device):
         name = t("this CPU")
         utilization = FLOPS_UTILIZATION["cpu"]
         reserved = 0
@@ -159,19 +179,27 @@ def load_planning_records(name: str, config: RunConfig) -> tuple[MicrobatchSourc
 
 def estimate_process_memory(config: RunConfig, machine: Machine, records: MicrobatchSource) -> MemoryEstimate:
     """Estimate the memory of one process of the machine, taking FSDP sharding into account."""
-    on_cpu = machine.device == "cpu"
     whole = estimate_memory(
-        config, records(config.tokens_per_microbatch), machine.compute, on_cpu=on_cpu, program=machine.program
+        config,
+        records(config.tokens_per_microbatch),
+        machine.compute,
+        on_cpu=not is_gpu(machine.device),
+        program=machine.program,
+        available=machine.memory,
     )
-    unsharded = {part: size for part, size in whole.parts.items() if part in ("KV cache", "activations", "program")}
-    shared = {part: size / machine.processes for part, size in whole.parts.items() if part not in unsharded}
-    model_bytes = whole.total - sum(unsharded.values())
-    too_large = model_bytes > machine.memory / 2 and not replica_fits(config, whole, machine.memory)
-    if machine.processes == 1 or config.shard == "none" or (config.shard == "auto" and not too_large):
+    sharded = {part: size for part, size in whole.parts.items() if part in SHARDED_PARTS}
+    too_large = sum(sharded.values()) > machine.memory / 2 and not replica_fits(config, whole, machine.memory)
+    is_quantized = config.lora is not None and config.lora.base == "nf4"  # 4-bit weights are never sharded
+    if machine.processes == 1 or config.shard == "none" or is_quantized or (config.shard == "auto" and not too_large):
         return whole
+    parts = whole.parts | {part: size / machine.processes for part, size in sharded.items()}
+    parts["gathered layers"] = whole.gathered
     if not config.sync_each_microbatch:
-        shared["gradients"] += whole.parts["gradients"]
-    return MemoryEstimate({**shared, "gathered layers": whole.gathered, **unsharded}, whole.operations)
+        parts["gradients"] += whole.parts["gradients"]
+    sampling = dict(whole.sampling)
+    if "KV cache" in sampling:  # the built-in engine samples from a full copy in each process
+        sampling["copy for sampling"] = estimate_frozen_bytes(config.model, machine.compute)
+    return MemoryEstimate(parts, whole.operations, sampling=sampling)
 
 
 def find_fitting_settings(
@@ -181,7 +209,7 @@ def find_fitting_settings(
 
     Changes that do not affect the result are tried first.
     """
-    for change in _iter_memory_savings(config, machine):
+    for change in _iter_changes(config, machine):
         changed = config.model_copy(update=change)
         tokens = config.max_length
         best = estimate_process_memory(changed.model_copy(update={"tokens_per_microbatch": tokens}), machine, records)
@@ -204,7 +232,9 @@ def _format_overrides(config: RunConfig, change: Mapping[str, Any], microbatch_t
     """Return a config change and a micro-batch size as command-line overrides."""
     overrides = {}
     for key, value in change.items():
-        if key != "lora":
+        if key == "rollout":
+            overrides["rollout.engine"] = "auto"  # unlike `local`, it allows the config's vLLM settings to stay
+        elif key != "lora":
             overrides[key] = "true" if value is True else str(value)
     lora = change.get("lora")
     if lora is not None and config.lora is None:
@@ -214,6 +244,17 @@ def _format_overrides(config: RunConfig, change: Mapping[str, Any], microbatch_t
     if microbatch_tokens < config.tokens_per_microbatch:
         overrides["tokens_per_microbatch"] = str(microbatch_tokens)
     return overrides
+
+
+def _iter_changes(config: RunConfig, machine: Machine) -> Iterator[dict[str, Any]]:
+    """Yield the memory savings, and then the same ones with the built-in engine in place of a colocated vLLM."""
+    yield from _iter_memory_savings(config, machine)
+    rollout: Any = getattr(config, "rollout", None)
+    if rollout is None or rollout.engine is not EngineName.vllm or getattr(rollout, "max_staleness", None):
+        return
+    builtin = rollout.model_copy(update={"engine": EngineName.local})
+    for change in _iter_memory_savings(config, machine):
+        yield {"rollout": builtin, **change}
 
 
 def _iter_memory_savings(config: RunConfig, machine: Machine) -> Iterator[dict[str, Any]]:
@@ -252,7 +293,7 @@ def _iter_memory_savings(config: RunConfig, machine: Machine) -> Iterator[dict[s
 
 def _can_offload(machine: Machine) -> bool:
     """Return whether the device has memory of its own, apart from the CPU's."""
-    return machine.device not in ("cpu", "mps")
+    return get_device_profile(machine.device).has_own_memory
 
 
 def _with_activation_offload(change: Mapping[str, Any], config: RunConfig, machine: Machine) -> list[dict[str, Any]]:
@@ -281,6 +322,58 @@ def advise_after_oom(config: RunConfig) -> str:
     return t("Start a new run with {settings}.", overrides)
 
 
+def resolve_engine(config: Config, resume: ResumeState, described: Machine | None = None) -> tuple[Config, str]:
+    """Resolve `rollout.engine=auto` for this machine, or for a `described` one, which is assumed to have vLLM.
+
+    Returns the config, and one line on the choice ("" if there was none).
+    """
+    if not is_engine_auto(config):
+        return config, ""
+    machine = described or measure_local_machine(config, speed=False, program=False)
+
+    def find_lack_of_memory(with_vllm: Config) -> str:
+        needed = estimate_process_memory(with_vllm, machine, make_typical_records(with_vllm)).total
+        if needed <= machine.memory:
+            return ""
+        return t("with vLLM the run needs {needed:.1f} GB of {available:.1f}", needed / GIB, machine.memory / GIB)
+
+    on_gpu = is_gpu(machine.device)
+    return choose_engine(config, resume, find_lack_of_memory, on_gpu=on_gpu, assume_installed=described is not None)
+
+
+def require_models_fit(config: RunConfig) -> None:
+    """Raise UserError, with settings that fit, if the run's weights and optimizer state alone exceed the GPU's memory.
+
+    Activations and caches depend on the data, so they never cause a refusal: the run might still fit.
+    """
+    if config.draws or (hasattr(config, "rollout") and not isinstance(config, OnlineConfig)):
+        return  # image models cannot be planned, and iterated methods do not hold their models at the same time
+    machine = measure_local_machine(config, speed=False, program=False)
+    if not get_device_profile(machine.device).has_own_memory:
+        return
+    records = make_typical_records(config)
+    try:
+        certain = estimate_process_memory(config, machine, records).certain_parts
+    except Exception:  # an architecture that cannot be planned may still train
+        return
+    needed = sum(certain.values())
+    available = machine.memory + CUDA_RESERVED_BYTES
+    if needed <= available:
+        return
+    parts = ", ".join(f"{t(part)} {size / GIB:.1f}" for part, size in certain.items() if size >= 0.01 * needed)
+    what = t(
+        "this run needs more than {needed:.1f} GB ({parts}), and the GPU has {available:.1f}",
+        needed / GIB,
+        parts,
+        available / GIB,
+    )
+    fitting = find_fitting_settings(config, machine, records, machine.memory)
+    if fitting is None:
+        raise UserError(what, where="model", fix=t("Use a smaller model or judge, or more GPUs."))
+    overrides = " ".join(f"{key}={value}" for key, value in fitting[0].items())
+    raise UserError(what, where="model", fix=t("It fits with {settings}.", overrides))
+
+
 @dataclass(frozen=True)
 class Forecast:
     """What a run will take on a machine. Sizes are in bytes."""
@@ -300,6 +393,12 @@ class Forecast:
     """Memory with these settings."""
     uncounted: str = ""
     """What may need more than this."""
+    phases: tuple[float, ...] = ()
+    """Memory while training and while sampling, if the two take turns."""
+    inference: float | None = None
+    """Memory of one GPU to evaluate, sample from or serve the trained model; None on a CPU."""
+    engine: str = ""
+    """A line on what `rollout.engine=auto` chooses."""
 
     @property
     def fits(self) -> bool:
@@ -313,6 +412,7 @@ def forecast_run(name: str, config: RunConfig, machine: Machine | None = None) -
     if config.draws:
         raise UserError("the memory of image models cannot be planned", fix=try_it)
     records, tokenized = load_planning_records(name, config)
+    config, engine = resolve_engine(config, ResumeState.read(config), machine)
     machine = machine or measure_local_machine(config)  # measured now, since the loaded records count as program memory
     fix = t("Describe the machine, for instance gpus={n} gpu_memory=80.", config.sequence_parallel)
     require_sequence_parallel_divides(config.sequence_parallel, machine.processes, fix)
@@ -326,11 +426,32 @@ def forecast_run(name: str, config: RunConfig, machine: Machine | None = None) -
         smaller = present
     else:
         change, smaller = find_fitting_settings(config, machine, records, machine.memory) or (None, present)
-    uncounted = ""
+    uncounted = [
+        t("the judge {name}, which cannot be read", name)
+        for name, _ in list_judge_models(config)
+        if not can_read_architecture(name)
+    ]
     if tokenized is None and is_vision_language_model(load.read_config(load.locate_model(config.model))):
-        uncounted = t("images in prompts")
+        uncounted.append(t("images in prompts"))
+    inference = None
+    if is_gpu(machine.device):
+        loss = find_method(name).loss
+        is_reward_model = loss is not None and loss.model == "reward"
+        inference = estimate_inference_bytes(config, machine.compute, machine.memory, reward=is_reward_model)
+    phases = tuple(sum(parts.values()) for parts in present.phases) if present.sampling else ()
     return Forecast(
-        machine.name, present.parts, present.total, machine.memory, steps, seconds, change, smaller.total, uncounted
+        machine.name,
+        present.peak_parts,
+        present.total,
+        machine.memory,
+        steps,
+        seconds,
+        change,
+        smaller.total,
+        listed(uncounted, "; "),
+        phases,
+        inference,
+        engine,
     )
 
 
@@ -360,6 +481,15 @@ def print_plan(name: str, config: RunConfig, machine: Machine | None, console: C
         table.add_row(t(part), f"{size / GIB:.1f}")
     table.add_row(t("all"), t("{needed:.1f} of {available:.1f}", run.needed / GIB, run.available / GIB), style="bold")
     console.print(table)
+    if run.phases:
+        training, sampling = (size / GIB for size in run.phases)
+        console.print(
+            t("Training ({training:.1f} GB) and sampling ({sampling:.1f} GB) take turns.", training, sampling)
+        )
+    if run.engine:
+        console.print(run.engine, soft_wrap=True, markup=False, highlight=False)
+    if run.inference is not None:
+        console.print(t("Evaluating or serving the trained model takes up to {size:.1f} GB.", run.inference / GIB))
     if run.uncounted:
         console.print(t("Not counted: {what}.", run.uncounted), style="yellow")
     if run.steps is not None and run.seconds is not None:

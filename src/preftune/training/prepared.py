@@ -15,6 +15,7 @@ from rich.text import Text
 
 from preftune.config.choices import CUSTOM_FUNCTION_SETTINGS, is_code_reference
 from preftune.config.file import Section
+from preftune.config.rollout import EngineName
 from preftune.config.run import RunConfig
 from preftune.data.held_out import TrainingPrompts, choose_split_rule, copy_trained_on
 from preftune.data.records import Example
@@ -28,7 +29,9 @@ from preftune.runs.directory import FINAL
 from preftune.runs.job import Job
 from preftune.runs.resume import ResumeState, restore_original_settings, warn_of_corrected_rewards
 from preftune.training.check import CheckResult, print_check_result
+from preftune.training.engine_choice import is_engine_auto, with_engine
 from preftune.training.model_defaults import apply_model_defaults
+from preftune.training.plan import require_models_fit, resolve_engine
 from preftune.utils.device import precision_notices
 
 
@@ -80,6 +83,7 @@ def train_run(name: str, config: RunConfig, console: Console) -> None:
         resume = job.resume_state
         # Entering the job uses only settings that may change on resume, so the others can be restored under its lock.
         config = restore_original_settings(apply_model_defaults(config), job.console, resume)
+        config = _plan_run(config, resume, job.world, job.console)
         job.config = config
         warn_of_corrected_rewards(job.console, resume)
         run = prepare_run(name, config, job.world, resume)
@@ -102,6 +106,24 @@ def train_run(name: str, config: RunConfig, console: Console) -> None:
                 copy_trained_on(job.output, job.output / FINAL)
 
 
+def _plan_run(
+    config: RunConfig, resume: ResumeState, world: Processes, console: Console, *, refuses: bool = True
+) -> RunConfig:
+    """Return the config with the engine that all processes use. Raises UserError if the run cannot fit the GPU."""
+
+    def plan() -> tuple[EngineName | None, str]:
+        with torch.random.fork_rng(devices=[]):  # building models without data draws random numbers
+            resolved, line = resolve_engine(config, resume)
+            if refuses:
+                require_models_fit(resolved)
+        return (resolved.rollout.engine if is_engine_auto(config) else None), line  # type: ignore[attr-defined]
+
+    engine, line = world.broadcast_result(plan)
+    if line:
+        console.print(line, soft_wrap=True, markup=False, highlight=False)
+    return config if engine is None else with_engine(config, engine)
+
+
 def hash_custom_code(name: str, config: RunConfig) -> dict[str, str]:
     """Return the hashes of the files with a custom method or custom functions, which must not change on resume."""
     specs = (name, *(getattr(config, key, None) for key in CUSTOM_FUNCTION_SETTINGS))
@@ -115,6 +137,7 @@ def check_run(name: str, config: RunConfig, console: Console) -> bool:
     if config.threads:
         torch.set_num_threads(config.threads)
     Callbacks(config.callbacks)
+    config = _plan_run(config, ResumeState.read(config), world, console, refuses=config.shard != "full" or not alone)
     run = prepare_run(name, config, world)
     _print_notices(name, config, run, world, console)
     passed = True

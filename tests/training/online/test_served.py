@@ -99,6 +99,21 @@ def test_a_server_of_its_own_gets_each_policy_once_and_in_its_type(
     assert all(row["sampler_gap"] < 0.1 for row in rows)
 
 
+@pytest.mark.long
+def test_training_asks_for_each_response_once_at_any_temperature(place: Path, fake: Fake) -> None:
+    """Scoring a response again would bypass vLLM's prefix cache. Only the check of new weights scores a text."""
+    side = Served(fake, place / "model")
+    assert runs.train(served(place, fake, "rollout.temperature=0.8")) == 0
+    assert sum("prompt_logprobs" in request for request in fake.seen) == len(side.folders) == 3
+    assert all(row["sampler_gap"] < 1e-4 for row in runs.rows(place / "run") if row["kind"] == "train")
+
+
+def test_vllm_gets_the_length_of_the_run_if_the_model_reads_more() -> None:
+    policy = LanguageModel(tiny.model(max_position_embeddings=256))
+    assert policy_server.build_window_arguments(128, policy) == ("--max-model-len", "129")
+    assert policy_server.build_window_arguments(256, policy) == ()
+
+
 def test_several_processes_that_wait_for_one_server_are_told_of_others(
     place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

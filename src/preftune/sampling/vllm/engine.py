@@ -45,7 +45,8 @@ class VllmSampler:
     `turn_ends` are the end-of-turn token ids; stop strings need `decode`. With `config.addresses`, one or more external
     servers share the work. Use it as a context manager, or call `start` and `close`. The first request waits until the
     servers respond. `seen` holds the first few prompts and their samples. With `continuous`, weights may be updated
-    while other threads sample.
+    while other threads sample. Without `rescore`, a sample's `logp` is NaN where it would take a second request: at a
+    temperature other than 0 or 1, or with truncation.
     """
 
     def __init__(
@@ -59,7 +60,9 @@ class VllmSampler:
         cache_bytes: int = 2 * 2**30,
         say: Callable[[str], None] = lambda line: None,
         continuous: bool = False,
+        rescore: bool = True,
     ) -> None:
+        self.rescore = rescore
         self.continuous = continuous
         self.config = config
         self.turn_ends = turn_ends
@@ -171,7 +174,7 @@ class VllmSampler:
         if not _reports_model_logps(sampling) and raw_service is not None:
             what = "this server tells no log-probabilities of the distribution that it draws from"
             raise UserError(what, where=raw_service.where, fix="Start it with --logprobs-mode processed_logprobs.")
-        if not _reports_model_logps(sampling) and any(map(get_prompt_images, prompts)):
+        if self.rescore and not _reports_model_logps(sampling) and any(map(get_prompt_images, prompts)):
             what = "vLLM does not tell the policy's own log-probabilities of responses to images at these settings"
             raise UserError(
                 what,
@@ -231,7 +234,9 @@ class VllmSampler:
         ids = tuple(choice["token_ids"])
         finish = choice["finish_reason"]
         sampling_logp = np.array(choice["logprobs"]["token_logprobs"], float)
-        logp = sampling_logp if _reports_model_logps(sampling) else service.score(prompt, ids, leaving)
+        logp: np.ndarray | None = sampling_logp
+        if not _reports_model_logps(sampling):
+            logp = service.score(prompt, ids, leaving) if self.rescore else np.full(len(ids), np.nan)
         if logp is None:
             return None
         text_end = None

@@ -12,7 +12,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -48,6 +48,24 @@ CPU_ARGUMENTS = ("--enforce-eager", "--no-enable-chunked-prefill")
 """Arguments on a CPU: compilation takes minutes there, and vLLM 0.32 crashes on chunked prefill with a seed."""
 
 IPC_ARGUMENTS = ("--weight-transfer-config", '{"backend": "ipc"}')
+MAX_MODEL_LEN = "--max-model-len"
+
+
+def sets_max_model_len(arguments: Sequence[str]) -> bool:
+    """Return whether these arguments of `vllm serve` set the context window."""
+    return any(word.partition("=")[0].replace("_", "-") == MAX_MODEL_LEN for word in arguments)
+
+
+def is_vllm_installed(config: VllmConfig) -> bool:
+    """Return whether the configured Python starts and has vLLM."""
+    process = VllmProcess(config, "", 0)
+    try:
+        process.require()
+    except UserError:
+        return False
+    finally:
+        process.close()
+    return True
 
 
 class VllmProcess:
@@ -113,6 +131,9 @@ class VllmProcess:
         command += ["--dtype", self.dtype, "--served-model-name", "policy", "--load-format", "safetensors"]
         command += ["--generation-config", "vllm", "--logprobs-mode", "processed_logprobs"]
         command += ["--worker-extension-cls", "preftune_worker.Reload"]
+        if not sets_max_model_len(self.config.arguments):
+            # By default vLLM exits unless its cache holds the model's whole context: 17 GB for Llama-3.1-8B.
+            command += [MAX_MODEL_LEN, "auto"]
         if not torch.cuda.is_available():
             command += CPU_ARGUMENTS
         if self.config.weights == "ipc":

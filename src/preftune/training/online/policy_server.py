@@ -27,12 +27,11 @@ from preftune.sampling.engine import choose_cache_bytes
 from preftune.sampling.vllm import launch
 from preftune.sampling.vllm.adapters import build_lora_arguments, can_serve_adapter
 from preftune.sampling.vllm.engine import VllmSampler
+from preftune.sampling.vllm.server import MAX_MODEL_LEN, sets_max_model_len
 from preftune.training.fsdp import free_gathered_weights, is_sharded, upcast_gathered_layers
+from preftune.training.inference_memory import SPARE_GPU_BYTES
 from preftune.training.memory import estimate_memory, make_typical_records
-from preftune.utils.device import CPU
-
-SPARE_GPU_BYTES = 2 * 2**30
-"""Bytes of GPU memory that are reserved for CUDA's libraries and fragmentation."""
+from preftune.utils.device import CPU, get_device_profile, get_memory_info
 
 
 def build_server_arguments(config: OnlineConfig, policy: LanguageModel, device: torch.device) -> tuple[str, ...]:
@@ -40,10 +39,10 @@ def build_server_arguments(config: OnlineConfig, policy: LanguageModel, device: 
 
     The server sleeps during training, so it may take nearly all free memory. An asynchronous one leaves room to train.
     """
-    if device.type != "cuda":
+    if not get_device_profile(device).colocates_vllm:
         return ()
     torch.cuda.empty_cache()
-    free, total = torch.cuda.mem_get_info(device)
+    free, total = get_memory_info(device)
     # New weights are verified in fp32, one at a time.
     needed = SPARE_GPU_BYTES + 4 * max(parameter.numel() for parameter in policy.parameters())
     sleeps = not config.rollout.asynchronous
@@ -57,6 +56,15 @@ def build_server_arguments(config: OnlineConfig, policy: LanguageModel, device: 
     if sleeps:
         return (*arguments, "--enable-sleep-mode")
     return arguments
+
+
+def build_window_arguments(max_length: int, policy: LanguageModel) -> tuple[str, ...]:
+    """Return the arguments of `vllm serve` that limit its context window to the run's, if the model's is longer."""
+    window = max_length + 1  # the sampler reserves one position
+    model_window = getattr(policy.hf.config.get_text_config(), "max_position_embeddings", None)
+    if model_window is None or window >= model_window:  # vLLM refuses more than the model has
+        return ()
+    return (MAX_MODEL_LEN, str(window))
 
 
 def count_weight_bytes(policy: LanguageModel) -> int:
@@ -118,7 +126,7 @@ class PolicyServer:
     def _start(self, policy: LanguageModel, step: int) -> VllmSampler:
         """Start or connect to the server, with the cheapest weight sync that works."""
         vllm = self.config.rollout.vllm
-        on_gpu = self.world.device.type == "cuda"
+        on_gpu = get_device_profile(self.world.device).colocates_vllm
         if vllm.weights == "ipc" and not on_gpu:
             raise UserError("`ipc` needs a GPU", where="rollout.vllm.weights", fix="Set it to folder.")
         if vllm.weights == "adapter" and not can_serve_adapter(policy.hf):
@@ -149,6 +157,8 @@ class PolicyServer:
             # A sharded policy arrives as a copy on the CPU, so the device is passed separately.
             defaults = build_server_arguments(self.config, policy, self.world.device)
             self._sleeps = "--enable-sleep-mode" in defaults
+            if not sets_max_model_len(vllm.arguments):
+                defaults += build_window_arguments(self.config.max_length, policy)
             if weights == "adapter" and self.config.lora is not None:
                 defaults += build_lora_arguments(self.config.lora.rank, self.config.concurrent_policy_versions)
             vllm = vllm.model_copy(update={"arguments": (*defaults, *vllm.arguments)})  # the user's come last and win
@@ -161,6 +171,7 @@ class PolicyServer:
             cache_bytes=choose_cache_bytes(rollout.cache_gb, CPU),
             say=self._warn,
             continuous=self.config.concurrent_policy_versions > 1,
+            rescore=False,  # training reads only the log-probabilities that the tokens were sampled with
         )
         if launches:
             assert self._scratch is not None

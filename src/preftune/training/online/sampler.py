@@ -34,6 +34,7 @@ from preftune.training.environments.environment import Environment
 from preftune.training.fsdp import gather_full_model, is_sharded
 from preftune.training.learner import Interrupted
 from preftune.training.online.policy_server import PolicyServer
+from preftune.utils.device import get_device_profile, is_gpu
 from preftune.utils.durable import failpoint
 from preftune.utils.progress import ProgressMeter, meter
 
@@ -90,9 +91,33 @@ class RolloutSampler:
         return self._in_all_processes(lambda policy: self._sample(local_request, policy))
 
     def sample_next(self, request: RolloutRequest) -> None:
-        """Start sampling in the background with a copy of the current policy. `sample` later reuses the results."""
+        """Sample with the current policy, in the background if possible. `sample` later reuses the results.
+
+        Where kernels are compiled, only the main thread runs a model: torch.compile changes process-wide state while it
+        traces, which breaks a forward pass in another thread. Both threads would use one GPU stream anyway.
+        """
         local_request = self._local_request(request)
-        self.background.start(lambda policy: self._sample(local_request, policy, background=True))
+        if self.server is not None:
+            self._start_on_server(local_request, self.server)
+        elif get_device_profile(self.world.device).compiles:
+            self._in_all_processes(partial(self._sample, local_request))
+        else:
+            self.background.start(
+                lambda policy: self._sample_quietly(local_request, partial(self._engine, policy, request.step))
+            )
+
+    def _start_on_server(self, request: RolloutRequest, server: PolicyServer) -> None:
+        """Send the current weights to vLLM, then request the responses in the background."""
+        engines = []
+
+        def send_weights(policy: LanguageModel | None) -> list[list[Sample]]:
+            if policy is not None and request.prompts:
+                engines.append(server.engine(policy, request.step))
+            return []
+
+        self._in_all_processes(send_weights)
+        if engines:
+            self.background.run(partial(self._sample_quietly, request, partial(self._with_environment, engines[0])))
 
     def answer(
         self,
@@ -152,13 +177,13 @@ class RolloutSampler:
         path = self.world.per_rank_path(request.path)
         return replace(request, path=path, prompts=prompts, first=request.first + indices.start)
 
-    def _sample(
-        self, request: RolloutRequest, policy: LanguageModel | None, *, background: bool = False
-    ) -> list[list[Sample]]:
-        """Sample the responses to each prompt in this process alone. Signals do not interrupt background sampling."""
+    def _sample_quietly(self, request: RolloutRequest, open_engine: Callable[[Sequence[Example]], Sampler]) -> None:
+        """Sample to the journal in a background thread, which shows no progress and ignores signals."""
+        self._sample_to_journal(request, open_engine, lambda: False)
+
+    def _sample(self, request: RolloutRequest, policy: LanguageModel | None) -> list[list[Sample]]:
+        """Sample the responses to each prompt in this process alone."""
         open_engine = partial(self._engine, policy, request.step)
-        if background:
-            return self._sample_to_journal(request, open_engine, lambda: False)
         with self._show_progress(request) as bar:
             return self._sample_to_journal(request, open_engine, self.should_stop, bar.at if bar else None)
 
@@ -193,7 +218,7 @@ class RolloutSampler:
             "n": n,
             **vars(sampling),
         }
-        batch_size = SAMPLING_BATCH_SIZE if self.world.device.type == "cpu" else 4 * SAMPLING_BATCH_SIZE
+        batch_size = 4 * SAMPLING_BATCH_SIZE if is_gpu(self.world.device) else SAMPLING_BATCH_SIZE
         per_part = max(1, batch_size // n)
         responses: list[list[Sample]] = []
         with Journal(request.path, json.loads(json.dumps(header)), replace=True) as journal:
@@ -248,7 +273,7 @@ class RolloutSampler:
 
 
 class BackgroundSampler:
-    """Asynchronous rollouts: samples the next one in a thread, with a copy of the policy, while this one trains."""
+    """Asynchronous rollouts: samples the next one in a thread while this one trains."""
 
     def __init__(self, policy: LanguageModel) -> None:
         self.policy = policy
@@ -260,6 +285,12 @@ class BackgroundSampler:
         """Call `sample` in the thread, with a copy of the current policy."""
         self.wait()
         self._copy_weights()
+        assert self.copy is not None
+        self.run(partial(sample, self.copy))
+
+    def run(self, sample: Callable[[], object]) -> None:
+        """Call `sample` in the thread. It must not use the policy, which trains meanwhile."""
+        self.wait()
         self._thread = threading.Thread(target=self._run, args=(sample,), name="next-rollout", daemon=True)
         self._thread.start()
 
@@ -276,10 +307,9 @@ class BackgroundSampler:
         for target, source in zip(self.copy.hf.parameters(), self.policy.hf.parameters(), strict=True):
             target.copy_(source)
 
-    def _run(self, sample: Callable[[LanguageModel], object]) -> None:
-        assert self.copy is not None
+    def _run(self, sample: Callable[[], object]) -> None:
         try:
-            sample(self.copy)
+            sample()
         except BaseException as error:  # `wait` raises it in the main thread
             self._error = error
 
