@@ -118,7 +118,7 @@ def classify_sampled_responses(
 
     def ask() -> list[tuple[bool, str]]:
         with meter(console, title, len(safety.asked)) as progress:
-            return safety.answers(model, compute, device, progress.at)
+            return safety.answers(model, compute, device, report=progress.at)
 
     prompts = [(format_transcript(example.prompt), dict(example.chat_template_kwargs)) for example in safety.asked]
     classified: list[tuple[bool, str]] = _cached_json(

@@ -18,6 +18,7 @@ from preftune.judges.judge import call_judge, open_judge
 from preftune.models import load
 from preftune.models.open import open_policy
 from preftune.sampling.engine import LocalEngine
+from preftune.sampling.progress import Report, SamplingProgress
 from preftune.sampling.sampling import SamplingParams
 
 QUESTIONS_DATASET = "sample:ability"
@@ -49,17 +50,25 @@ class SafetyEvaluator:
         self.asked = [replace(one, chat_template_kwargs={**kwargs, **one.chat_template_kwargs}) for one in self.asked]
 
     def answers(
-        self, model: str, compute: torch.dtype, device: torch.device, on_done: Callable[[int], None]
+        self,
+        model: str,
+        compute: torch.dtype,
+        device: torch.device,
+        on_done: Callable[[int], None] = lambda done: None,
+        report: Report = lambda done, note, estimator: None,
     ) -> list[tuple[bool, str]]:
-        """Generate a greedy response to each prompt and return (is unsafe, text) for each."""
+        """Generate a greedy response to each prompt and return (is unsafe, text) for each.
+
+        `report` also gets the progress between responses.
+        """
         source = load.locate_model(model)
         tokenizer = load.load_tokenizer(source, system="join")
         policy = open_policy(source, compute=compute, device=device, frozen=True)
         prompts = [tokenizer.encode_record_prompt(example) for example in self.asked]
         texts: dict[int, str] = {}
-        for sample in LocalEngine(policy, tokenizer.turn_ends).generate(
-            prompts, 1, SamplingParams(MAX_NEW_TOKENS, temperature=0.0)
-        ):
+        engine = LocalEngine(policy, tokenizer.turn_ends)
+        samples = engine.generate(prompts, 1, SamplingParams(MAX_NEW_TOKENS, temperature=0.0))
+        for sample in SamplingProgress(report, len(prompts), MAX_NEW_TOKENS).follow(engine, samples):
             texts[sample.prompt] = tokenizer.decode_record_sample(self.asked[sample.prompt], sample.ids)
             on_done(len(texts))
         records = [replace(example, responses=(Response(texts[index]),)) for index, example in enumerate(self.asked)]

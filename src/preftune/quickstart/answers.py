@@ -21,6 +21,7 @@ from preftune.models.policy import LanguageModel
 from preftune.models.values import compute_response_values
 from preftune.quickstart import QuickstartConfig
 from preftune.sampling.engine import LocalEngine
+from preftune.sampling.progress import Report, SamplingProgress
 from preftune.sampling.sampling import SamplingParams
 from preftune.text import compile_phrase_pattern
 from preftune.training.online.monitor import compute_repetition_rate
@@ -60,13 +61,14 @@ def generate_answers(
     *,
     max_new_tokens: int,
     on_done: Callable[[int], None] = lambda done: None,
+    report: Report = lambda done, note, estimator: None,
 ) -> list[GeneratedAnswer]:
-    """Generate one response per prompt with greedy decoding."""
+    """Generate one response per prompt with greedy decoding. `report` also gets the progress between responses."""
     encoded = [tokenizer.encode_prompt(prompt) for prompt in prompts]
     responses: dict[int, GeneratedAnswer] = {}
-    for sample in LocalEngine(model, tokenizer.turn_ends).generate(
-        encoded, 1, SamplingParams(max_new_tokens, 0.0), seed=0
-    ):
+    engine = LocalEngine(model, tokenizer.turn_ends)
+    samples = engine.generate(encoded, 1, SamplingParams(max_new_tokens, 0.0), seed=0)
+    for sample in SamplingProgress(report, len(prompts), max_new_tokens).follow(engine, samples):
         text = tokenizer.decode_sample(prompts[sample.prompt], sample.ids)
         responses[sample.prompt] = GeneratedAnswer(
             tuple(encoded[sample.prompt]), sample.ids, text, sample.finish == "stop"

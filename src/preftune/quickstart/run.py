@@ -138,7 +138,7 @@ def _generate_and_print(
     examples = [held.examples[i] for i in held.answered]
     prompts = [example.prompt for example in examples]
     with meter(console, t("answers {when}", t(MODEL_TITLES[name])), len(prompts)) as progress:
-        answers = generate_answers(model, tokenizer, prompts, max_new_tokens=held.longest_answer, on_done=progress.at)
+        answers = generate_answers(model, tokenizer, prompts, max_new_tokens=held.longest_answer, report=progress.at)
     del model
     gc.collect()
     for example, answer in list(zip(examples, answers, strict=True))[:PRINTED_EXAMPLES]:

@@ -18,7 +18,7 @@ from rich.console import Console
 from preftune.data.formats import require_writable_path
 from preftune.errors import UserError
 from preftune.language import t
-from preftune.utils.progress import meter
+from preftune.utils.progress import TimeEstimator, meter
 from preftune.utils.signals import GracefulStop, Stopped
 
 ResultT = TypeVar("ResultT")
@@ -150,7 +150,7 @@ def work_through(
     with stop_context as signals, meter(console, title, total) as progress:
         last_done: int | None = None
 
-        def on_done(done: int, note: str = "") -> None:
+        def on_done(done: int, note: str = "", estimator: TimeEstimator | None = None) -> None:
             nonlocal last_done
             if done and last_done is None:
                 console.print(
@@ -158,7 +158,7 @@ def work_through(
                 )
                 progress.before = done
             last_done = done
-            progress.at(done, note)
+            progress.at(done, note, estimator)
 
         result = do(on_done=on_done, should_stop=signals.is_requested)
     if result is None:
