@@ -140,13 +140,19 @@ class Dataset:
             lines.append(t("{n:,} dropped, {reason} ({places})", count, describe_reason(reason), places))
         return lines
 
+    def count_tokens(self) -> int:
+        """Count the tokens of all tokenized records."""
+        if sizes := getattr(self.tokenized, "sizes", None):  # `StoredRecords`, whose module imports this one
+            return int(sizes.tokens.sum())
+        return sum(record.tokens for record in self.tokenized)
+
     def sentence(self) -> str:
         """Summarise what was kept, dropped and truncated."""
         parts = tokens = ""
         if len(self.tokenized) > len(self.examples):
             parts = t(" in {n} parts", len(self.tokenized))
         if self.tokenized:
-            tokens = t(" ({n:,} tokens)", sum(record.tokens for record in self.tokenized))
+            tokens = t(" ({n:,} tokens)", self.count_tokens())
         text = "{rows} records read as {format}: {n} kept{parts}{tokens}"
         clauses = [t(text, self.rows, self.format, len(self.examples), parts, tokens), *self.losses()]
         if self.truncated:

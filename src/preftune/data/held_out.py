@@ -400,14 +400,18 @@ class TrainingPrompts:
     def of(cls, examples: Iterable[Example], start: str = "", rule: SplitRule = DEFAULT_RULE) -> TrainingPrompts:
         """Combine the prompts of these records with those that the starting model `start` was trained on."""
         examples = list(examples)
-        before = cls()
-        if start:
-            before = read_trained_on(Path(start)) or before
         keys = {prompt_key(example)[:_KEY_DIGITS] for example in examples}
         questions = {
             question.key[:_KEY_DIGITS] for question in find_questions(examples) if not question.after_common_opening
         }
-        return cls(before.keys | keys, before.known, rule, before.questions | questions)
+        return cls(frozenset(keys), questions=frozenset(questions)).add_start(start, rule)
+
+    def add_start(self, start: str, rule: SplitRule) -> TrainingPrompts:
+        """Return these prompts of a run with this split rule, and those that its starting model was trained on."""
+        before = read_trained_on(Path(start)) if start else None
+        if before is None:
+            return replace(self, rule=rule)
+        return TrainingPrompts(before.keys | self.keys, before.known, rule, before.questions | self.questions)
 
     def has_variant_of(self, example: Example) -> bool:
         """Return whether the model was trained on the record's first question, but not on its exact prompt."""
@@ -418,19 +422,26 @@ class TrainingPrompts:
 
     def write(self, folder: Path) -> None:
         """Write the prompts' hashes to `folder`, where `read_trained_on` finds them."""
-        content = {
+        write_atomically(folder / TRAINED_ON_FILE, json.dumps(self.to_json()).encode())
+
+    def to_json(self) -> dict[str, Any]:
+        """Return the content of `TRAINED_ON_FILE`."""
+        return {
             "format": 1,
             "known": self.known,
             "prompts": _encode_keys(self.keys),
             "split": self.rule,
             "questions": _encode_keys(self.questions),
         }
-        write_atomically(folder / TRAINED_ON_FILE, json.dumps(content).encode())
 
     @classmethod
     def read(cls, file: Path) -> TrainingPrompts:
         """Read a file that `write` produced, in this or an earlier release."""
-        content = json.loads(file.read_text())
+        return cls.from_json(json.loads(file.read_text()))
+
+    @classmethod
+    def from_json(cls, content: Mapping[str, Any]) -> TrainingPrompts:
+        """Restore the prompts from the result of `to_json`."""
         questions = _decode_keys(content.get("questions", ""))
         return cls(_decode_keys(content["prompts"]), content["known"], content.get("split", "prompt"), questions)
 

@@ -20,6 +20,7 @@ MIN_SIMILARITY = 0.8
 MAX_CHECKED = 500
 """Number of held-out records compared with all training records. The cap keeps the cost linear in the data size."""
 _BATCH_SIZE = 25
+_CORPUS_CHUNK_SIZE = 20_000
 
 _UNSPACED = r"\u0e00-\u0eff\u3040-\u30ff\u3400-\u9fff"
 _WORD_OR_OPERATOR = re.compile(rf"[^\W{_UNSPACED}]+|[-+*/=<>^%#]")
@@ -68,24 +69,36 @@ def _find_closest(corpus: Sequence[Question], queries: Sequence[Question]) -> tu
     from scipy import sparse  # slow to import, and only runs with held-out data need it
 
     vocabulary = defaultdict[str, int](count().__next__)
-    term_ids, row_starts = array("i"), [0]
+    term_ids, row_starts = array("i"), array("q", [0])
     for question in (*corpus, *queries):
         term_ids.extend(map(vocabulary.__getitem__, _extract_terms(question)))
         row_starts.append(len(term_ids))
     columns = np.asarray(term_ids)
     rows = len(row_starts) - 1
-    idf = np.log((rows + 1) / np.bincount(columns)).astype(np.float32)
-    vectors = sparse.csr_array((idf[columns], columns, row_starts), shape=(rows, max(len(vocabulary), 1)))
-    norms = np.sqrt(vectors.power(2).sum(axis=1))
-    vectors.data /= np.repeat(norms, np.diff(row_starts))
+    frequencies = np.zeros(len(vocabulary), dtype=np.int64)
+    np.add.at(frequencies, columns, 1)  # `bincount` would make an int64 copy of all terms
+    idf = np.log((rows + 1) / frequencies).astype(np.float32)
 
-    by_term = vectors[: len(corpus)].T.tocsr()
-    closest, similarities = list[int](), list[float]()
-    for start in range(len(corpus), rows, _BATCH_SIZE):
-        scores = (vectors[start : start + _BATCH_SIZE] @ by_term).toarray()
-        closest += scores.argmax(axis=1).tolist()
-        similarities += scores.max(axis=1).tolist()
-    return closest, similarities
+    def build_vectors(start: int, end: int) -> sparse.csr_array:
+        starts = np.array(row_starts[start : end + 1])
+        terms = columns[starts[0] : starts[-1]]
+        vectors = sparse.csr_array((idf[terms], terms, starts - starts[0]), (end - start, max(len(vocabulary), 1)))
+        norms = np.sqrt(vectors.power(2).sum(axis=1))
+        vectors.data /= np.repeat(norms, np.diff(starts))
+        return vectors
+
+    query_vectors = build_vectors(len(corpus), rows)
+    closest = np.zeros(len(queries), dtype=int)
+    similarities = np.zeros(len(queries))
+    for first in range(0, len(corpus), _CORPUS_CHUNK_SIZE):
+        by_term = build_vectors(first, min(first + _CORPUS_CHUNK_SIZE, len(corpus))).T.tocsr()
+        for start in range(0, len(queries), _BATCH_SIZE):
+            batch = slice(start, start + _BATCH_SIZE)
+            scores = (query_vectors[batch] @ by_term).toarray()
+            best = scores.max(axis=1)
+            closest[batch] = np.where(best > similarities[batch], first + scores.argmax(axis=1), closest[batch])
+            similarities[batch] = np.maximum(best, similarities[batch])
+    return closest.tolist(), similarities.tolist()
 
 
 def _extract_terms(question: Question) -> list[str]:

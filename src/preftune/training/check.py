@@ -22,6 +22,7 @@ from preftune.data.packing.chat import ChatTokenizer, split_turns
 from preftune.data.packing.comparison import compare_with_template
 from preftune.data.packing.pairs import PairTokenizer
 from preftune.data.packing.rendering import DEVIATIONS
+from preftune.data.packing.store import measure_records
 from preftune.data.packing.tokenized_record import TokenizedRecord, split_assistant_turns
 from preftune.data.packing.trajectories import has_trajectories, is_learned_step, split_into_steps
 from preftune.data.records import Example
@@ -52,9 +53,8 @@ def run_checks(setup: OfflineSetup, *, everything: bool) -> Iterator[CheckResult
     setup.learner.model.eval()  # an adapter's dropout would make every comparison fail
     tokenized = setup.train.tokenized
     records = tokenized
-    if not everything:  # take whole examples, since one example can give several tokenized records
-        first_keys = {_example_key(record) for record in tokenized[:QUICK_CHECK_RECORDS]}
-        records = [record for record in tokenized if _example_key(record) in first_keys]
+    if not everything:
+        records = _take_first_examples(tokenized)
     yield CheckResult("records", bool(tokenized), setup.train.sentence())
     if not isinstance(setup.tokenizer, PairTokenizer):  # an encoder's tokenizer adds its special tokens itself
         yield _check_single_bos(setup, records)
@@ -66,12 +66,22 @@ def run_checks(setup: OfflineSetup, *, everything: bool) -> Iterator[CheckResult
         yield _check_template(setup, turns)
     yield _check_loss_tokens(records)
     count = 8 if everything else 2
-    shortest = sorted(tokenized, key=lambda record: record.tokens)[:count]
+    shortest = [tokenized[index] for index in np.argsort(measure_records(tokenized).tokens, kind="stable")[:count]]
     yield _check_packing(setup, shortest)
     yield _check_first_loss(setup, shortest)
     if everything:
         yield from _check_token_rows(setup)  # a run only warns of this, since the user may have chosen it
         yield _check_longest_microbatch(setup)
+
+
+def _take_first_examples(tokenized: Sequence[TokenizedRecord]) -> list[TokenizedRecord]:
+    """Return at least `QUICK_CHECK_RECORDS` records of whole examples, since one example can give several."""
+    records: list[TokenizedRecord] = []
+    for _, group in groupby(tokenized, key=_example_key):
+        records += group
+        if len(records) >= QUICK_CHECK_RECORDS:
+            break
+    return records
 
 
 def require_metric(config: RunConfig, metrics: Collection[str]) -> None:
@@ -125,13 +135,10 @@ def _check_eos(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> Che
 def _check_round_trip(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     """Check that finished turns in the loss decode to the example's turns, in order, with none missing."""
     name = "responses survive tokenising"
-    examples = {(example.id, example.where): example for example in setup.train.examples}
     checked = 0
     mismatched = []
     incomplete = []
-    for key, group in groupby(tokenized, key=_example_key):
-        example = examples[key]
-        parts = list(group)
+    for example, parts in _group_by_example(setup, tokenized):
         turns = [turn for record in parts for turn in split_assistant_turns(record)]
         if not example.prompt:  # plain text: its first token carries no loss, and it may be split into chunks
             start = [token for token in parts[0].prompt if token not in setup.tokenizer.special]
@@ -166,13 +173,11 @@ def _check_round_trip(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord])
 def _check_template(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -> CheckResult:
     """Check the trained tokens against `apply_chat_template` for the finished conversation."""
     name = "tokens = chat template"
-    examples = {(example.id, example.where): example for example in setup.train.examples}
     every_turn = setup.loss.every_turn(setup.config.method)
     counts: Counter[str] = Counter()
-    for key, group in groupby(tokenized, key=_example_key):
-        example = examples[key]
+    for example, parts in _group_by_example(setup, tokenized):
         turns = split_turns(example) if every_turn else [example]
-        outcomes = compare_with_template(setup.tokenizer, turns, list(group))
+        outcomes = compare_with_template(setup.tokenizer, turns, parts)
         if "different" in outcomes:
             detail = t(
                 "{where}: the trained tokens differ from those of apply_chat_template; "
@@ -184,6 +189,15 @@ def _check_template(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -
     parts = [t("{n:,} responses have exactly the tokens of apply_chat_template", counts.pop("equal", 0))]
     parts += [t(DEVIATIONS[deviation], count) for deviation, count in counts.items()]
     return CheckResult(name, True, listed(parts, "; "))
+
+
+def _group_by_example(
+    setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]
+) -> Iterator[tuple[Example, list[TokenizedRecord]]]:
+    """Yield each example with its records, which must be in the order of the training data."""
+    examples = iter(setup.train.examples)
+    for key, group in groupby(tokenized, key=_example_key):
+        yield next(example for example in examples if (example.id, example.where) == key), list(group)
 
 
 def _example_key(record: TokenizedRecord) -> tuple[str, str]:
@@ -266,7 +280,9 @@ def _check_first_loss(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord])
 
 def _check_longest_microbatch(setup: OfflineSetup) -> CheckResult:
     learner = setup.learner
-    ordered = sorted(setup.train.tokenized, key=lambda record: -record.tokens)[: setup.config.prompts_per_step]
+    records = setup.train.tokenized
+    longest = np.argsort(-measure_records(records).tokens, kind="stable")[: setup.config.prompts_per_step]
+    ordered = [records[index] for index in longest]
     part = [ordered[i] for i in plan_microbatches(ordered, setup.config.tokens_per_microbatch)[0]]
     try:
         state = make_optimizer_from_config(setup.config, learner.parameters, learner.lr_scale)

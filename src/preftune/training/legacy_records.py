@@ -104,9 +104,15 @@ def tokenize_for_loss(
         every_turn=loss.every_turn(options),
         on_error=on_error,
     )
-    if not data.tokenized:
-        fix = "Nothing is left to train on: raise max_length or give other data."
-        if held_out:
-            fix = "None of the held-out records is left: raise max_length, or hold out more."
-        raise UserError(data.sentence(), where="data", fix=fix)
+    require_tokenized_records(data, held_out=held_out)
     return data
+
+
+def require_tokenized_records(data: Dataset, *, held_out: bool = False) -> None:
+    """Raise UserError if every record was dropped."""
+    if data.tokenized:
+        return
+    fix = "Nothing is left to train on: raise max_length or give other data."
+    if held_out:
+        fix = "None of the held-out records is left: raise max_length, or hold out more."
+    raise UserError(data.sentence(), where="data", fix=fix)

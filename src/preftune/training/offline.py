@@ -18,10 +18,10 @@ from rich.console import Console
 
 from preftune.config.run import RunConfig
 from preftune.data import formats
-from preftune.data.lineage import collect_annotation_ids
 from preftune.data.packing.images import hash_image_files
 from preftune.data.packing.order import DataCursor, iterate_step_indices, steps_per_epoch
 from preftune.data.packing.pairs import PairTokenizer
+from preftune.data.packing.store import list_record_images, measure_records
 from preftune.distributed.world import Processes
 from preftune.language import t
 from preftune.methods import Method
@@ -67,11 +67,12 @@ class OfflineRun(PreparedRun):
             hashes.update(data.hashes)
             read_as.update(data.read_as)
         hashes |= hash_reference_and_template(config)
-        hashes |= hash_image_files(record.images for data in datasets for record in data.tokenized)
+        hashes |= hash_image_files(images for data in datasets for images in list_record_images(data.tokenized))
         self.hashes = hashes
         self.read_as = read_as
-        self.judgements = collect_annotation_ids(setup.train.examples)
+        self.judgements = setup.judgements
         self.learns_from = setup.learns_from
+        self.training_prompts = setup.prompts
         tracks_metric = config.best_metric or config.early_stopping
         if tracks_metric and setup.held_out and not config.callbacks:  # callbacks may add metrics
             by_length = sorted(setup.held_out.tokenized, key=lambda record: record.tokens)
@@ -256,7 +257,7 @@ def describe_length_losses(data: formats.Dataset, max_length: int, positions: fl
     if dropped > MAX_LOST_SHARE * data.rows:
         text = "{n} of {all} records are not trained on: their prompts alone fill max_length={most}. Raise it."
         yield t(text, dropped, data.rows, max_length)
-    responses = sum(len(record.responses) for record in data.tokenized)
+    responses = int(measure_records(data.tokenized).responses.sum())
     if data.truncated <= MAX_LOST_SHARE * responses:
         return
     if positions <= max_length:
@@ -277,6 +278,7 @@ def _summarize_run(setup: OfflineSetup, total: int) -> str:
     """Return the summary that is printed before training."""
     config = setup.config
     tokenized = setup.train.tokenized
+    sizes = measure_records(tokenized)
     processes = ""
     if setup.world.size > 1:
         processes = t(" over {n} processes", setup.world.size)
@@ -294,8 +296,8 @@ def _summarize_run(setup: OfflineSetup, total: int) -> str:
         processes,
         config.tokens_per_microbatch,
         len(tokenized),
-        sum(record.tokens for record in tokenized),
-        sum(record.response_tokens for record in tokenized),
+        int(sizes.tokens.sum()),
+        int(sizes.loss_tokens.sum()),
         weights / 1e6,
         str(setup.compute).removeprefix("torch."),
         setup.world.device.type,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import partial
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 
+import numpy as np
 import torch
 
 from preftune.config.choices import OnError
@@ -16,10 +16,11 @@ from preftune.config.rollout import EngineName, SamplingRunConfig
 from preftune.config.run import RunConfig
 from preftune.data.dataset import SKIP_HINT, Dataset, may_drop_rows
 from preftune.data.formats.legacy import predates_tool_use
-from preftune.data.held_out import Splits, describe_leaks
+from preftune.data.held_out import Splits, TrainingPrompts, describe_leaks
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import PromptImages
-from preftune.data.packing.pairs import PairTokenizer
+from preftune.data.packing.store import list_record_images, measure_records
+from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.data.records import Example
 from preftune.distributed.world import Processes
 from preftune.errors import UserError
@@ -35,15 +36,20 @@ from preftune.models.policy import LanguageModel, RewardModel
 from preftune.models.vision import verify_image_packing
 from preftune.runs.resume import ResumeState
 from preftune.training.activation_offload import enable_activation_offload, require_offload_device
+from preftune.training.data_key import find_cacheable_files
 from preftune.training.data_validation import read_method_records
 from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Learner
 from preftune.training.legacy_models import match_checkpoint_architecture
-from preftune.training.legacy_records import require_same_records, tokenize_for_loss
+from preftune.training.legacy_records import require_same_records
+from preftune.training.legacy_records import tokenize_for_loss as tokenize_for_loss
 from preftune.training.memory import lora_replica_fits
 from preftune.training.model_defaults import choose_head_init, trains_encoder
 from preftune.training.reference import RunningAverage, make_reference
+from preftune.training.tokenized_data import DataPreparation, TokenizedData, pause_garbage_collection
+from preftune.training.tokenized_data import adapt_tokenizer as adapt_tokenizer
 from preftune.training.trainable_tokens import find_named_token_ids, set_up_token_rows
+from preftune.utils.console import progress_console
 from preftune.utils.device import compute_dtype, seed_everything
 
 
@@ -65,6 +71,10 @@ class OfflineSetup:
     compute: torch.dtype
     model_hash: str
     notices: list[str]
+    judgements: Mapping[str, str] = field(default_factory=dict)
+    """The annotations behind the training records, by feedback project."""
+    prompts: TrainingPrompts | None = None
+    """The keys of the prompts in `learns_from`, if they are already known."""
 
 
 def validate_loss_settings(loss: RecordLoss, config: RunConfig, uses_reference: bool) -> None:
@@ -119,14 +129,6 @@ def load_training_tokenizer(
     if resume.has_legacy_rules and not tokenizer.has_template:
         tokenizer.keep_plain_prompts()
     return tokenizer
-
-
-def adapt_tokenizer(tokenizer: ChatTokenizer, examples: Sequence[Example], config: RunConfig) -> list[str]:
-    """Adapt the chat template and the special tokens to the training records, and return notices for the user."""
-    notices = tokenizer.learn_template(examples)
-    if config.added_tokens == "learn" and not isinstance(tokenizer, PairTokenizer):  # an encoder escapes nothing
-        notices += tokenizer.learn_content_tokens(examples)
-    return notices
 
 
 def _load_encoder_tokenizer(source: load.ModelSource, config: RunConfig, resume: ResumeState) -> ChatTokenizer:
@@ -263,29 +265,20 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
     validate_loss_settings(loss, config, uses_reference)
     require_offload_device(config, world.device)
     resume = resume or ResumeState.read(config)
-    train_read, held_read, notices = read_method_records(method, config, resume)
-    source, tokenizer = locate_model_and_tokenizer(config, resume)
-    template_notices = adapt_tokenizer(tokenizer, train_read.examples, config)
-    if config.lora is not None:
-        find_named_token_ids(config.lora, tokenizer)  # fail before the model is loaded
-    encode = partial(
-        tokenize_for_loss, tokenizer=tokenizer, loss=loss, options=config.method, max_length=config.max_length
-    )
-    train = encode(train_read, on_error=config.data.on_error)
+    with pause_garbage_collection():
+        source, tokenizer, data = _prepare_data(method, config, world, resume)
+    train = data.train
+    held_out = data.held_out
     require_same_records(method, config, tokenizer, train, resume)
-    records = list(train.tokenized)
-    held_out = None
-    if held_read:
-        held_out = encode(held_read, on_error=(config.eval_data or config.data).on_error, held_out=True)
-        records += held_out.tokenized
-    reject_sequence_parallel_images(config, [record.images for record in records])
+    datasets = [train, held_out] if held_out else [train]
+    images = [image for dataset in datasets for image in list_record_images(dataset.tokenized)]
+    reject_sequence_parallel_images(config, images)
     seed_everything(config.seed)
     compute = compute_dtype(config.precision, world.device)
-    advice = loss.advise(train.tokenized, config.method)
 
     def open_verified(device: torch.device) -> LanguageModel | RewardModel:
         model = load_trainable_model(loss, config, source, compute, device)
-        verify_image_packing(model.backbone, [record.images for record in records])
+        verify_image_packing(model.backbone, images)
         if config.lora is not None and isinstance(model, LanguageModel):
             set_up_token_rows(model, config.lora, tokenizer, train.tokenized)
         return model
@@ -295,15 +288,11 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
     )
     if config.offloads_activations:
         enable_activation_offload(model)
-    notices += [
-        *tokenizer.describe_prompt_handling(train_read.examples),
-        *template_notices,
-        *describe_default_lr(config),
-    ]
-    if advice:
-        notices.append(advice)
-    for record in records:
-        model.backbone.require_positions(len(record.prompt) + max(map(len, record.responses)), record.where)
+    notices = [*data.notices, *describe_default_lr(config)]
+    if data.advice:
+        notices.append(data.advice)
+    for dataset in datasets:
+        _require_positions(model, dataset.tokenized)
     learner = Learner(
         loss,
         config.method,
@@ -320,7 +309,7 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
     if uses_reference:
         assert isinstance(model, LanguageModel)
         learner.reference = make_reference(config, model, learner.parameters, world)
-    inputs = (train_read.examples, train, held_out)
+    inputs = (data.learns_from, train, held_out)
     return OfflineSetup(
         method,
         loss,
@@ -333,7 +322,40 @@ def set_up_run(method: Method, config: RunConfig, world: Processes, resume: Resu
         compute,
         load.hash_model_files(source),
         notices,
+        data.judgements,
+        data.prompts,
     )
+
+
+def _prepare_data(
+    method: Method, config: RunConfig, world: Processes, resume: ResumeState
+) -> tuple[load.ModelSource, ChatTokenizer, TokenizedData]:
+    """Locate the model, and tokenize the records or load them from the cache."""
+    console = progress_console()
+    console.quiet = not world.first
+
+    def open_preparation() -> tuple[load.ModelSource, DataPreparation]:
+        source, tokenizer = locate_model_and_tokenizer(config, resume)
+        if config.lora is not None:
+            find_named_token_ids(config.lora, tokenizer)  # fail before the long work
+        return source, DataPreparation(method, config, resume, tokenizer, console)
+
+    files = find_cacheable_files(method, config, resume)
+    if files is None:
+        read = read_method_records(method, config, resume)  # first, since a model may have to be downloaded
+        source, preparation = open_preparation()
+        data = preparation.tokenize(read)
+    else:
+        source, preparation = open_preparation()
+        data = preparation.load_or_tokenize(files)
+    return source, preparation.tokenizer, data
+
+
+def _require_positions(model: LanguageModel | RewardModel, records: Sequence[TokenizedRecord]) -> None:
+    """Raise UserError for the first record that is longer than the model can read."""
+    positions = measure_records(records).positions
+    for index in np.flatnonzero(positions > (model.backbone.max_positions or math.inf)):
+        model.backbone.require_positions(int(positions[index]), records[index].where)
 
 
 def load_trainable_model(

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
-
-import numpy as np
 
 from preftune.config.run import LoraConfig
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.content_tokens import is_structural
+from preftune.data.packing.store import collect_token_ids
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.errors import UserError
 from preftune.language import t
@@ -44,13 +43,14 @@ def set_up_token_rows(
     assert adapter is not None
     head = policy.hf.get_output_embeddings()
     added = {*tokenizer.tokenizer.added_tokens_decoder, tokenizer.turn_end}
-    written = added & _collect_token_ids(ids for record in records for ids in record.responses)
+    in_prompts, in_responses = collect_token_ids(records)
+    written = added & in_responses
     has_head_adapter = hasattr(head, "base_layer")
     untrained = set() if has_head_adapter else find_untrained_tokens(head.weight, written)
     chosen = find_named_token_ids(lora, tokenizer)
     is_automatic = lora.trainable_tokens == "auto"
     if is_automatic:
-        in_data = written | (added & _collect_token_ids(record.prompt for record in records))
+        in_data = written | (added & in_prompts)
         chosen = untrained | {token_id for token_id in in_data if _is_user_token(tokenizer, token_id)}
         if chosen:  # untrained tokens of prompts alone are not worth an adapter that vLLM cannot load
             chosen |= find_untrained_tokens(policy.hf.get_input_embeddings().weight, in_data)
@@ -78,13 +78,6 @@ def describe_unlearnable_tokens(tokenizer: ChatTokenizer, token_ids: Collection[
     if lora.trainable_tokens == "auto":
         fix = "Add the output head to lora.targets, or train all weights."
     return t(text, _name_tokens(tokenizer, token_ids), t(fix))
-
-
-def _collect_token_ids(sequences: Iterable[np.ndarray]) -> set[int]:
-    token_ids: set[int] = set()
-    for ids in sequences:
-        token_ids.update(ids.tolist())
-    return token_ids
 
 
 def _is_user_token(chat: ChatTokenizer, token_id: int) -> bool:

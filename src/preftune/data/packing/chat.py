@@ -574,9 +574,9 @@ class ChatTokenizer:
         Joint tokenization may change the last ids of `text`, which at inference are fixed before the response begins.
         In that case `body` is tokenized separately.
         """
-        together = self._control.encode(text + body)
-        if together[: len(text_ids)] == text_ids:
-            return together[len(text_ids) :]
+        ids = self._control.encode_continuation(text, text_ids, body)
+        if ids is not None:
+            return ids
         counts.separate += 1
         return self._control.encode(body)
 

@@ -30,6 +30,7 @@ class ControlTokens:
         self._control = re.compile("|".join(map(re.escape, self.tokens)) or r"(?!)")
         self._key = secrets.token_hex(8)  # random, so that no text can contain a name
         self._hidden = re.compile(rf"\({self._key}:(\d+)\)")
+        self._last_ending: tuple[str, list[int]] = ("", [])
 
     def hide(self, text: str) -> str:
         """Replace each control token in a message with a placeholder."""
@@ -50,10 +51,67 @@ class ControlTokens:
     def encode(self, text: str) -> list[int]:
         """Tokenize a rendered text. Raises `UserError` if it has hidden tokens and the tokenizer is not a fast one."""
         if not self.has_hidden(text):
-            return list(self.tokenizer(text, add_special_tokens=False).input_ids)
+            return self._encode_plain(text)
         renamed = self._control.sub(lambda match: self._name(match[0]), text)
         copy, ids = self._copy
         return [ids.get(token, token) for token in copy.encode(self.show(renamed), add_special_tokens=False).ids]
+
+    def encode_continuation(self, text: str, text_ids: list[int], continuation: str) -> list[int] | None:
+        """Return the ids that `continuation` adds to `text`, or None if it changes `text_ids`, the ids of `text`."""
+        if not self.has_hidden(text) and not self.has_hidden(continuation):
+            text, text_ids = self._drop_settled_start(text, text_ids)
+        together = self.encode(text + continuation)
+        return together[len(text_ids) :] if together[: len(text_ids)] == text_ids else None
+
+    def _drop_settled_start(self, text: str, ids: list[int]) -> tuple[str, list[int]]:
+        """Return the text and its ids from the last boundary token on, so that a long prompt is tokenized only once.
+
+        A fast tokenizer splits a text at its added tokens and encodes the pieces independently.
+        """
+        position = next((index for index in reversed(range(len(ids))) if ids[index] in self._boundaries), 0)
+        start = text.rfind(self._boundaries[ids[position]]) if position else -1
+        if start > 0 and self._encode_cached(text[start:]) == ids[position:]:
+            return text[start:], ids[position:]
+        return text, ids
+
+    @cached_property
+    def _boundaries(self) -> dict[int, str]:
+        """The control tokens, by id, that the tokenizer splits at whatever precedes them."""
+        if self._backend is None or self._backend.encode_special_tokens:
+            return {}
+        added = self._backend.get_added_tokens_decoder()
+        contents = "\0".join(token.content for token in added.values())
+        boundaries = {}
+        for index, token in added.items():
+            depends_on_context = token.normalized or token.single_word or token.lstrip
+            if not depends_on_context and token.content in self.tokens and contents.count(token.content) == 1:
+                boundaries[index] = token.content
+        return boundaries
+
+    def _encode_cached(self, text: str) -> list[int]:
+        """Tokenize the end of a prompt, which is the same for most records."""
+        cached = self._last_ending
+        if cached[0] != text:
+            cached = self._last_ending = (text, self._encode_plain(text))
+        return cached[1]
+
+    def _encode_plain(self, text: str) -> list[int]:
+        backend = self._backend
+        if backend is None or backend.truncation or backend.padding:  # a call of the tokenizer resets these
+            return list(self.tokenizer(text, add_special_tokens=False).input_ids)
+        return list(backend.encode(text, add_special_tokens=False).ids)
+
+    @cached_property
+    def _backend(self) -> Any:
+        """The Rust tokenizer, which is faster to call directly; None if the Python class adds something to it."""
+        from transformers import PreTrainedTokenizerFast
+
+        kind = type(self.tokenizer)
+        for name in ("__call__", "_encode_plus", "_switch_to_input_mode"):
+            if getattr(kind, name, None) is not getattr(PreTrainedTokenizerFast, name, None):
+                return None
+        backend = self.tokenizer.backend_tokenizer
+        return backend if backend.encode_special_tokens == self.tokenizer.split_special_tokens else None
 
     def _name(self, token: str) -> str:
         return f"[{self._key}:{self.tokens.index(token)}]"

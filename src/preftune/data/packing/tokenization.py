@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Protocol
@@ -20,11 +22,14 @@ from preftune.data.records import Example, Message, Response
 from preftune.data.tables.values import IMAGE_FILE_NAME
 from preftune.errors import UserError
 from preftune.language import t
+from preftune.utils.console import progress_console
+from preftune.utils.progress import meter
 
 log = logging.getLogger(__name__)
 
 MAX_DETAILED_REJECTIONS = 5
 """Number of rejected records that are reported with the offending turn."""
+MIN_RECORDS_WITH_PROGRESS = 2000
 
 
 @dataclass
@@ -63,34 +68,22 @@ def tokenize_records(
         data = Dataset(tuple(data), "records")
     counts = TokenizedCounts()
     kept: list[Example] = []
-    dropped: list[DroppedRow] = []
-    refused: list[Example] = []
+    reasons: list[tuple[Example, str]] = []
     tokenized: list[TokenizedRecord] = []
-    for example in data.examples:
-        if every_turn and not example.prompt:
-            records = _tokenize_plain_text(chat, example, max_length, keep)
-        else:
-            records = _tokenize_conversation(
-                chat, split_turns(example) if every_turn else [example], max_length, keep, counts
-            )
-        if records == TEMPLATE_REFUSED:
-            refused.append(example)
-        elif isinstance(records, str):
-            dropped.append(DroppedRow(example.where or example.id, records))
-        else:
-            tokenized += records
-            kept.append(example)
-    if refused:
-        _check_rejection_limit(chat, refused, len(data.examples), on_error)
-        for index, example in enumerate(refused):
-            place = _locate_rejection(chat, example) if index < MAX_DETAILED_REJECTIONS else example.where
-            dropped.append(DroppedRow(place, TEMPLATE_REFUSED))
-    if counts.separate:
-        log.warning(
-            "%d responses were tokenized separately from their prompts, "
-            "because joint tokenization would change the prompts' last tokens",
-            counts.separate,
-        )
+    total = len(data.examples)
+    is_long = total >= MIN_RECORDS_WITH_PROGRESS and os.environ.get("RANK", "0") == "0"
+    with meter(progress_console(), t("records tokenized"), total) if is_long else nullcontext() as progress:
+        for done, example in enumerate(data.examples, 1):
+            outcome = tokenize_example(chat, example, max_length, keep, every_turn, counts)
+            if isinstance(outcome, str):
+                reasons.append((example, outcome))
+            else:
+                tokenized += outcome
+                kept.append(example)
+            if progress is not None:
+                progress.at(done)
+    dropped = list_dropped_rows(chat, reasons, total, on_error)
+    warn_of_separate_responses(counts.separate)
     return replace(
         data,
         examples=tuple(kept),
@@ -98,6 +91,50 @@ def tokenize_records(
         tokenized=tokenized,
         truncated=counts.truncated,
     )
+
+
+def tokenize_example(
+    chat: RecordEncoder,
+    example: Example,
+    max_length: int | None,
+    keep: Callable[[TokenizedRecord], TokenizedRecord | str],
+    every_turn: bool,
+    counts: TokenizedCounts,
+) -> list[TokenizedRecord] | str:
+    """Return the tokenized records of one example, or the reason to drop it."""
+    if every_turn and not example.prompt:
+        return _tokenize_plain_text(chat, example, max_length, keep)
+    turns = split_turns(example) if every_turn else [example]
+    return _tokenize_conversation(chat, turns, max_length, keep, counts)
+
+
+def list_dropped_rows(
+    chat: RecordEncoder, reasons: Sequence[tuple[Example, str]], total: int, on_error: OnError
+) -> list[DroppedRow]:
+    """Return a row for each dropped example. Raises `UserError` if the template rejects more than `on_error` allows."""
+    dropped = []
+    refused = []
+    for example, reason in reasons:
+        if reason == TEMPLATE_REFUSED:
+            refused.append(example)
+        else:
+            dropped.append(DroppedRow(example.where or example.id, reason))
+    if refused:
+        _check_rejection_limit(chat, refused, total, on_error)
+    for index, example in enumerate(refused):
+        place = _locate_rejection(chat, example) if index < MAX_DETAILED_REJECTIONS else example.where
+        dropped.append(DroppedRow(place, TEMPLATE_REFUSED))
+    return dropped
+
+
+def warn_of_separate_responses(count: int) -> None:
+    """Log `TokenizedCounts.separate`, unless it is 0."""
+    if count:
+        log.warning(
+            "%d responses were tokenized separately from their prompts, "
+            "because joint tokenization would change the prompts' last tokens",
+            count,
+        )
 
 
 def _tokenize_conversation(
