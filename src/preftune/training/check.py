@@ -175,9 +175,9 @@ def _check_template(setup: OfflineSetup, tokenized: Sequence[TokenizedRecord]) -
     name = "tokens = chat template"
     every_turn = setup.loss.every_turn(setup.config.method)
     counts: Counter[str] = Counter()
-    for example, parts in _group_by_example(setup, tokenized):
+    for example, records in _group_by_example(setup, tokenized):
         turns = split_turns(example) if every_turn else [example]
-        outcomes = compare_with_template(setup.tokenizer, turns, parts)
+        outcomes = compare_with_template(setup.tokenizer, turns, records)
         if "different" in outcomes:
             detail = t(
                 "{where}: the trained tokens differ from those of apply_chat_template; "

@@ -354,7 +354,7 @@ def _prepare_data(
 def _require_positions(model: LanguageModel | RewardModel, records: Sequence[TokenizedRecord]) -> None:
     """Raise UserError for the first record that is longer than the model can read."""
     positions = measure_records(records).positions
-    for index in np.flatnonzero(positions > (model.backbone.max_positions or math.inf)):
+    for index in np.flatnonzero(positions > (model.backbone.max_positions or math.inf)).tolist():
         model.backbone.require_positions(int(positions[index]), records[index].where)
 
 

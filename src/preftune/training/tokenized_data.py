@@ -217,7 +217,7 @@ class DataPreparation:
     def _was_read_as_recorded(self, summary: dict[str, Any]) -> bool:
         """Return whether the entry of a new run has the records with which the resumed run began."""
         assert self.resume.manifest is not None
-        read_as = {}
+        read_as: dict[str, Any] = {}
         for index in filter(None, (summary["train"], summary["held_out"])):
             read_as |= index["dataset"].read_as
         return bool(json.loads(json.dumps(read_as)) == self.resume.manifest.read_as)
