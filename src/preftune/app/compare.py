@@ -37,6 +37,7 @@ from preftune.evaluation.reports import side_by_side
 from preftune.evaluation.reports.side_by_side import QuestionRow, SideBySide, highlight_differences
 from preftune.evaluation.verdict import Verdict, decide_verdict, describe_training_outcome, detectable_percent
 from preftune.feedback.database import get_project_id
+from preftune.feedback.deployments import DeployedModel, list_models
 from preftune.feedback.models import PairwiseVotes, load_comments_by_prompt, load_pairwise_votes, stored_prompt_key
 from preftune.feedback.new_items import NO_ANSWER, Item
 from preftune.feedback.tasks import count_new_items, extend_task, list_tasks
@@ -105,6 +106,8 @@ class RunComparison:
     opinions: Sequence[Opinion]
     new: int = 0
     """The number of questions with differing answers that are not in the annotation task yet."""
+    is_of_round: bool = False
+    """Whether a round made it, with its own judge."""
 
     @property
     def verdict(self) -> Opinion | None:
@@ -200,6 +203,8 @@ class ComparedRun(NamedTuple):
     job: BackgroundJob | None
     found: SideBySide | None
     """The answers so far."""
+    candidate: DeployedModel | None = None
+    """The run's model, if the answers are those of its comparison with the live model."""
 
 
 @dataclass(frozen=True)
@@ -233,8 +238,8 @@ def show_comparison(
         if len(runs) == 1:
             return redirect(f"/compare?run={quote(next(iter(runs)))}")
         return render_response(request, "choose_run.html", person, runs=runs)
-    opened = _open_run(state.runs, run)
-    source, config, _, job, answers = opened
+    opened = _open_comparison(state.engine, state.runs, run)
+    source, config, _, job, answers, candidate = opened
     compared = _build_comparison(state.engine, run, opened)
     common = {
         "run": run,
@@ -243,7 +248,8 @@ def show_comparison(
         "may_start": state.training,
         "may_read": may_read_run(request, person, run),
     }
-    if again or job is None or job.state != "finished" or answers is None or compared is None:
+    is_finished = candidate is not None or (job is not None and job.state == "finished")
+    if again or not is_finished or answers is None or compared is None:
         judges = _list_reward_models(request, source, config)
         needed = _count_questions_needed(compared)
         kept_aside = _count_held_out_prompts(state.runs, run)
@@ -290,6 +296,7 @@ def show_comparison(
         q=q,
         only=only,
         filters=FILTERS,
+        candidate=candidate,
         new=compared.new,
         warnings=compute_answer_statistics(answers),
         warning=compared.warning,
@@ -308,7 +315,34 @@ def _contains_words(question: QuestionRow, words: Sequence[str]) -> bool:
 
 def load_comparison(engine: Engine, runs: Path, run: str) -> RunComparison | None:
     """Load the comparison of a run, or return None if its two models have not finished answering."""
-    return _build_comparison(engine, run, _open_run(runs, run))
+    return _build_comparison(engine, run, _open_comparison(engine, runs, run))
+
+
+def _open_comparison(engine: Engine, runs: Path, run: str) -> ComparedRun:
+    """Open the comparison that was started on this page, or else the one that a round made of this run's model."""
+    opened = _open_run(runs, run)
+    if opened.job is not None:
+        return opened
+    models = {model.id: model for model in list_models(engine)}
+    location = str((opened.source / FINAL).resolve())
+    for model in models.values():
+        folder = model.comparison_folder
+        if model.location != location or folder is None or model.baseline not in models:
+            continue
+        stored = side_by_side.read_side_by_side(folder)
+        if stored is not None and stored.finished:
+            answers = _put_baseline_first(stored, models[model.baseline].name, model.name)
+            return opened._replace(folder=folder, found=answers, candidate=model)
+    return opened
+
+
+def _put_baseline_first(stored: SideBySide, baseline: str, candidate: str) -> SideBySide:
+    """Swap the two models of a round's comparison, and give them the names that its votes use."""
+    facts = {**stored.facts, "held_out": False}
+    for name in ("invented", "refusals"):
+        facts[name] = {record: pair[::-1] for record, pair in stored.facts.get(name, {}).items()}
+    asked = tuple(replace(row, answers=row.answers[::-1]) for row in stored.asked)
+    return replace(stored, models=(baseline, candidate), asked=asked, facts=facts)
 
 
 def _open_run(runs: Path, run: str) -> ComparedRun:
@@ -320,14 +354,27 @@ def _open_run(runs: Path, run: str) -> ComparedRun:
 
 def _build_comparison(engine: Engine, run: str, opened: ComparedRun) -> RunComparison | None:
     answers = opened.found
-    if opened.job is None or answers is None or not answers.finished:
+    if answers is None or not answers.finished:
+        return None
+    if opened.candidate is not None:
+        return _build_candidate_comparison(engine, opened, answers, opened.candidate)
+    if opened.job is None:
         return None
     voted = load_pairwise_votes(engine, comparison_task_name(run), answers.models[1])
     model_outcomes = _read_model_outcomes(opened.folder)
     new = count_new_items(engine, _build_blind_items(answers), voted.task.id if voted else None)
-    return RunComparison(
-        answers, voted, model_outcomes, _collect_opinions(answers, voted, model_outcomes, opened.job), new
-    )
+    opinions = _collect_opinions(answers, voted, model_outcomes, opened.folder, _beats_chance(opened.job))
+    return RunComparison(answers, voted, model_outcomes, opinions, new)
+
+
+def _build_candidate_comparison(
+    engine: Engine, opened: ComparedRun, answers: SideBySide, candidate: DeployedModel
+) -> RunComparison:
+    voted = load_pairwise_votes(engine, comparison_task_name(candidate.name), candidate.name)
+    outcomes = {record: 1 - outcome for record, outcome in _read_model_outcomes(opened.folder).items()}
+    tests = 2 if any(share for _, share in candidate.share_history) else 1  # as in the round's own verdict
+    opinions = _collect_opinions(answers, voted, outcomes, opened.folder, trusts_model=True, tests=tests)
+    return RunComparison(answers, voted, outcomes, opinions, is_of_round=True)
 
 
 @router.post("")
@@ -336,7 +383,7 @@ async def start_comparison(request: Request, person: JobStarter) -> Response:
     form = await request.form(max_files=1, max_fields=10)
     fields = text_fields(form)
     run = fields.get("run", "")
-    source, config, folder, job, answers = await run_in_threadpool(_open_run, request.app.state.runs, run)
+    source, config, folder, job, answers, _ = await run_in_threadpool(_open_run, request.app.state.runs, run)
     if job is not None and job.active:
         raise UserError("the models are answering already")
     questions = await save_questions(folder, form)
@@ -517,7 +564,12 @@ def _read_model_outcomes(folder: Path) -> dict[str, float]:
 
 
 def _collect_opinions(
-    answers: SideBySide, voted: PairwiseVotes | None, model_outcomes: Mapping[str, float], job: BackgroundJob
+    answers: SideBySide,
+    voted: PairwiseVotes | None,
+    model_outcomes: Mapping[str, float],
+    folder: Path,
+    trusts_model: bool,
+    tests: int = 1,
 ) -> list[Opinion]:
     """Return the opinions of the annotators and of the reward model, most trusted first."""
     length_gaps = {}
@@ -533,17 +585,17 @@ def _collect_opinions(
                 by_people += [(outcome, record) for outcome in question_votes]
         both_bad = sum(count for record, count in voted.both_bad.items() if record in length_gaps)
     by_model = [(outcome, record) for record, outcome in model_outcomes.items() if record in differing]
-    raters = (("people", by_people, both_bad, True), ("model", by_model, 0, _beats_chance(job)))
+    raters = (("people", by_people, both_bad, True), ("model", by_model, 0, trusts_model))
     changes = compare_profiles(answers.profile_model(1), answers.profile_model(0))
     opinions = []
     for rater, preferences, bad, trusted in raters:
         if preferences:
             outcomes, records = zip(*preferences, strict=True)
             better, tied, worse = (outcomes.count(value) for value in (1, 0.5, 0))
-            result = decide_verdict(outcomes, [length_gaps[record] for record in records], records)
+            result = decide_verdict(outcomes, [length_gaps[record] for record in records], records, pairs=tests)
             result = result.with_caveats(changes)
             if rater == "model":
-                result = _add_judge_probes(result, job.folder)
+                result = _add_judge_probes(result, folder)
             opinions.append(Opinion(rater, result, better, tied - bad, worse, bad, trusted))
     return opinions
 

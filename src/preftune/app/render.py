@@ -6,6 +6,7 @@ import hashlib
 import os
 import re
 import time
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -207,6 +208,29 @@ NAVIGATION = (
     NavigationEntry("/inbox", "Inbox", ("admin",)),
 )
 """In workflow order."""
+NAVIGATION_GROUPS = {
+    "Annotation": ("/begin", "/items", "/admin/people", "/judge", "/chat", "/admin"),
+    "Production": ("/live", "/inbox"),
+}
+"""The workflows into which the entries are grouped for those who see the whole project."""
+
+NavigationLink = tuple[str, str, bool]
+
+
+def group_navigation(pages: Sequence[NavigationLink], role: str) -> list[tuple[str, list[NavigationLink]]]:
+    """Return the name and the links of each group. A link outside any workflow is a group without a name."""
+    names = {address: name for name, addresses in NAVIGATION_GROUPS.items() for address in addresses}
+    groups: list[tuple[str, list[NavigationLink]]] = []
+    for page in pages:
+        name = names.get(page[0], "") if role in OVERVIEW_ROLES else ""
+        if name and groups and groups[-1][0] == name:
+            groups[-1][1].append(page)
+        else:
+            groups.append((name, [page]))
+    return groups
+
+
+_environment.globals["group_navigation"] = group_navigation
 
 
 def build_navigation(request: Request, person: Person | None) -> list[tuple[str, str, bool]]:

@@ -6,8 +6,7 @@ All state is read from the jobs' folders, so the pages are correct after a reloa
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Annotated, Any, Literal
 from urllib.parse import quote
@@ -18,6 +17,7 @@ from fastapi.responses import HTMLResponse, Response
 from preftune.app import model_choices
 from preftune.app.accounts import Admin, FormText, Reader, get_engine, record_event, redirect, render_response
 from preftune.app.compare import load_comparison
+from preftune.app.curves import build_curves
 from preftune.app.privacy import may_read_run, refuse_unless
 from preftune.data.formats.file_rows import SourceRow
 from preftune.data.lineage import parse_id_ranges
@@ -29,7 +29,7 @@ from preftune.feedback.database import get_project_id
 from preftune.feedback.deployments import get_deployment
 from preftune.feedback.new_items import IMAGE_COMPARISON_PREFIX, Item
 from preftune.feedback.tasks import extend_task
-from preftune.language import t, use_language
+from preftune.language import use_language
 from preftune.launch import listing
 from preftune.launch.background import JOB_FILE, is_machine_busy
 from preftune.launch.listing import RunEntry, list_run_entries
@@ -53,18 +53,7 @@ ACTIONS = {
 """The actions on a run, each with its wording in the audit log."""
 CURVE_WIDTH = 320
 CURVE_HEIGHT = 120
-
-
-@dataclass(frozen=True)
-class RunCurve:
-    """A metric's curve, as the points of an SVG polyline of `CURVE_WIDTH` x `CURVE_HEIGHT`."""
-
-    name: str
-    points: str
-    first: float
-    last: float
-    is_share: bool
-    """True for pairwise accuracy, where chance is 50%. Otherwise, lower is better."""
+"""Public names of earlier releases. Curves now fit the page."""
 
 
 @router.get("")
@@ -107,7 +96,8 @@ def show_run(request: Request, person: Reader, run: Annotated[list[str], Query(d
     entry = _require_run(request, run[0])
     engine = get_engine(request)
     state = request.app.state
-    may_try = entry.state == "finished" and entry.model and person.role == "admin" and "/try" in state.addresses
+    kind = model_choices.detect_model_kind(entry.folder)
+    may_try = entry.state == "finished" and kind == "answers" and person.role == "admin" and "/try" in state.addresses
     if may_try and not is_machine_busy():
         LocalModel.start()  # warm up the inference process, since the user will probably try the model next
     judged: set[int] = set()
@@ -120,7 +110,7 @@ def show_run(request: Request, person: Reader, run: Annotated[list[str], Query(d
         person,
         run=entry,
         may_read=may_read_run(request, person, entry.name),
-        curves=_build_curves(entry.metrics),
+        curves=build_curves(entry.metrics),
         result=_evaluation_summary(entry),
         diagnosis=_diagnose(entry),
         learned=learned,
@@ -130,7 +120,7 @@ def show_run(request: Request, person: Reader, run: Annotated[list[str], Query(d
         may_train=state.training,
         addresses=state.addresses,
         pictures=read_compared_images(entry.folder),
-        kind=model_choices.detect_model_kind(entry.folder),
+        kind=kind,
         settings=entry.job.details.get("form") if entry.job else None,
         second_half=describe_second_half(entry.held_out),
     )
@@ -254,34 +244,3 @@ def _evaluation_summary(entry: RunEntry) -> dict[str, Any]:
         return {}
     before = evaluations[0] if evaluations[0]["step"] == 0 else {}
     return {**evaluations[-1], "before": before}
-
-
-def _metric_points(rows: Sequence[Mapping[str, Any]], kind: str, key: str) -> list[tuple[int, float]]:
-    return [(row["step"], row[key]) for row in rows if row["kind"] == kind and isinstance(row.get(key), int | float)]
-
-
-def _build_curves(rows: Sequence[Mapping[str, Any]]) -> list[RunCurve]:
-    """Build the training loss curve and a held-out curve: accuracy if it was measured, otherwise loss."""
-    accuracy = _metric_points(rows, "eval", "accuracy")
-    if accuracy:
-        # Accuracy is relative to the model at the start of this run, so it starts at 50% even for a good model.
-        held_out = _build_curve(t("Learned what people prefer"), accuracy, is_share=True)
-    else:
-        held_out = _build_curve(t("Error on new questions"), _metric_points(rows, "eval", "loss"))
-    training = _build_curve(t("Error"), _metric_points(rows, "train", "loss"))
-    return [curve for curve in (training, held_out) if curve is not None]
-
-
-def _build_curve(name: str, points: Sequence[tuple[int, float]], *, is_share: bool = False) -> RunCurve | None:
-    """Scale (step, value) points to the plot, or return None for fewer than two. A share is plotted from 0 to 1."""
-    if len(points) < 2:
-        return None
-    steps, values = zip(*points, strict=True)
-    low, high = (0.0, 1.0) if is_share else (min(values), max(values))
-    stride = -(-len(points) // CURVE_WIDTH)  # a long run has more points than the plot has pixels
-    coordinates = []
-    for step, value in [*points[::stride], points[-1]]:
-        x = CURVE_WIDTH * (step - steps[0]) / max(1, steps[-1] - steps[0])
-        y = CURVE_HEIGHT - 4 - (CURVE_HEIGHT - 8) * (value - low) / ((high - low) or 1)
-        coordinates.append(f"{x:.1f},{y:.1f}")
-    return RunCurve(name, " ".join(coordinates), values[0], values[-1], is_share)

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import secrets
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
 from typing import Any, Literal
 
-from sqlalchemy import ColumnElement, Connection, Engine, and_, func, or_, select, update
+from sqlalchemy import ColumnElement, Connection, Engine, and_, case, func, or_, select, update
 
 from preftune.errors import UserError
 from preftune.feedback.chat_items import EXCHANGE_KEY
@@ -19,18 +20,23 @@ from preftune.feedback.new_items import NO_ANSWER, Item, hash_item, insert_items
 from preftune.feedback.schema import exchanges, items
 from preftune.feedback.tasks import BATCH_KEY, log_added_batch
 
-InboxView = Literal["open", "down", "unanswered", "suggested", "corrected", "sent", "discarded", "all"]
+InboxView = Literal["open", "down", "unanswered", "suggested", "kept", "corrected", "sent", "discarded", "all"]
 """`open` is everything that awaits review; the next three are parts of it. `all` is the whole log."""
 PAGE_SIZE = 50
+_BATCH_SIZE = 5000
 
 _UNREVIEWED = exchanges.c.review.is_(None)
 _IS_DOWN = exchanges.c.rating == -1
 _HAS_SUGGESTION = exchanges.c.correction.is_not(None)
+NEEDS_REVIEW = and_(
+    _UNREVIEWED, or_(_IS_DOWN, exchanges.c.unanswered, _HAS_SUGGESTION, exchanges.c.comment.is_not(None))
+)
 _VIEWS: Mapping[str, ColumnElement[bool]] = {
-    "open": and_(_UNREVIEWED, or_(_IS_DOWN, exchanges.c.unanswered, _HAS_SUGGESTION, exchanges.c.comment.is_not(None))),
+    "open": NEEDS_REVIEW,
     "down": and_(_UNREVIEWED, _IS_DOWN),
     "unanswered": and_(_UNREVIEWED, exchanges.c.unanswered),
     "suggested": and_(_UNREVIEWED, _HAS_SUGGESTION),
+    "kept": exchanges.c.review == "kept",
     "corrected": exchanges.c.review == "corrected",
     "sent": exchanges.c.review == "sent",
     "discarded": exchanges.c.review == "discarded",
@@ -38,28 +44,94 @@ _VIEWS: Mapping[str, ColumnElement[bool]] = {
 }
 
 
-def count_inbox(engine: Engine) -> dict[str, int]:
+@dataclass(frozen=True, slots=True)
+class InboxFilter:
+    """What narrows a view of the inbox. Times are Unix timestamps."""
+
+    search: str = ""
+    end_user: str | None = None
+    model: str = ""
+    since: float | None = None
+    before: float | None = None
+    only: Collection[int] | None = None
+    without: Collection[int] = ()
+    unchanged_since: float | None = None
+    """Leaves out what arrived or changed later, which a reviewer cannot have seen."""
+
+    def build_conditions(self) -> Iterator[ColumnElement[bool]]:
+        """Yield the SQL conditions."""
+        if search := self.search.strip():
+            texts = (exchanges.c.question, exchanges.c.answer, exchanges.c.comment, exchanges.c.correction)
+            yield or_(*(text.icontains(search, autoescape=True) for text in texts))
+        if self.end_user:
+            yield exchanges.c.end_user == self.end_user
+        if self.model:
+            yield exchanges.c.model == self.model
+        if self.since is not None:
+            yield exchanges.c.created >= self.since
+        if self.before is not None:
+            yield exchanges.c.created < self.before
+        if self.only is not None:
+            yield exchanges.c.id.in_(self.only)
+        if self.without:
+            yield exchanges.c.id.not_in(self.without)
+        if self.unchanged_since is not None:
+            yield func.coalesce(exchanges.c.updated, exchanges.c.stored) <= self.unchanged_since
+
+
+def count_inbox(engine: Engine, filters: InboxFilter | None = None) -> dict[str, int]:
     """Return the number of exchanges in each view."""
     counts = [func.count().filter(condition) for condition in _VIEWS.values()]
+    query = select(*counts).select_from(exchanges).where(*(filters or InboxFilter()).build_conditions())
     with engine.connect() as connection:
-        return dict(zip(_VIEWS, connection.execute(select(*counts).select_from(exchanges)).one(), strict=True))
+        return dict(zip(_VIEWS, connection.execute(query).one(), strict=True))
 
 
 def list_inbox(
-    engine: Engine, view: InboxView = "open", *, search: str = "", end_user: str | None = None, page: int = 1
+    engine: Engine,
+    view: InboxView = "open",
+    *,
+    search: str = "",
+    end_user: str | None = None,
+    page: int = 1,
+    filters: InboxFilter | None = None,
 ) -> tuple[int, list[Exchange]]:
     """Return the number of matching exchanges, and one page of them, newest first."""
-    conditions = [_VIEWS[view]]
-    if search.strip():
-        texts = (exchanges.c.question, exchanges.c.answer, exchanges.c.comment, exchanges.c.correction)
-        conditions.append(or_(*(text.icontains(search.strip(), autoescape=True) for text in texts)))
-    if end_user:
-        conditions.append(exchanges.c.end_user == end_user)
+    conditions = [_VIEWS[view], *InboxFilter(search, end_user).build_conditions()]
+    if filters is not None:
+        conditions.extend(filters.build_conditions())
     newest_first = select(exchanges).where(*conditions).order_by(exchanges.c.created.desc(), exchanges.c.id.desc())
     with engine.connect() as connection:
         count = connection.scalar(select(func.count()).select_from(exchanges).where(*conditions)) or 0
         rows = connection.execute(newest_first.limit(PAGE_SIZE).offset((page - 1) * PAGE_SIZE))
         return count, [row_to_exchange(row) for row in rows]
+
+
+def select_exchange_ids(engine: Engine, view: InboxView, filters: InboxFilter) -> list[int]:
+    """Return the ids of all matching exchanges."""
+    with engine.connect() as connection:
+        return list(connection.scalars(select(exchanges.c.id).where(_VIEWS[view], *filters.build_conditions())))
+
+
+def list_answering_models(engine: Engine) -> list[str]:
+    """Return the names of the models that have logged answers."""
+    with engine.connect() as connection:
+        return sorted(connection.scalars(select(exchanges.c.model).distinct()))
+
+
+def keep_exchanges(engine: Engine, ids: Collection[int], by: int | None) -> int:
+    """Mark unreviewed exchanges as reviewed, and return their number.
+
+    Their thumbs are still trained on, and their suggestions are not. Their time stays, or a round would take feedback
+    that it has already learned from for new.
+    """
+    with locked_transaction(engine) as connection:
+        count = 0
+        for batch in _split_batches(ids):
+            statement = update(exchanges).where(exchanges.c.id.in_(batch), _UNREVIEWED).values(review="kept")
+            count += connection.execute(statement).rowcount
+        log_event(connection, by, "kept feedback from the chat", {"answers": count})
+    return count
 
 
 def correct_exchanges(engine: Engine, answers: Mapping[int, str], by: int | None) -> int:
@@ -91,7 +163,8 @@ def discard_exchanges(engine: Engine, ids: Collection[int], by: int | None) -> i
 def reopen_exchanges(engine: Engine, ids: Collection[int], by: int | None) -> int:
     """Undo the review of exchanges, and return their number. Copies in annotation tasks stay there."""
     with locked_transaction(engine) as connection:
-        count = _set_review(connection, ids, review=None, reviewed_answer=None)
+        updated = case((exchanges.c.review == "kept", exchanges.c.updated), else_=time.time())  # see `keep_exchanges`
+        count = _set_review(connection, ids, review=None, reviewed_answer=None, updated=updated)
         log_event(connection, by, "reopened feedback from the chat", {"answers": count})
     return count
 
@@ -104,7 +177,10 @@ def send_to_annotators(engine: Engine, ids: Collection[int], by: int | None) -> 
     batch_key = secrets.token_hex(6)
     with locked_transaction(engine) as connection:
         task, _ = insert_task(connection, INBOX_TASK, "edit", 1, {}, "")
-        rows = connection.execute(select(exchanges).where(exchanges.c.id.in_(ids)).order_by(exchanges.c.id)).all()
+        query = select(exchanges).order_by(exchanges.c.id)
+        rows = [
+            row for batch in _split_batches(ids) for row in connection.execute(query.where(exchanges.c.id.in_(batch)))
+        ]
         team_values = load_team_values(connection)
         new_items = []
         for row in rows:
@@ -129,5 +205,11 @@ def _mark_as_copy(connection: Connection, item: int, exchange: int) -> None:
 
 
 def _set_review(connection: Connection, ids: Collection[int], **values: Any) -> int:
-    statement = update(exchanges).where(exchanges.c.id.in_(ids)).values(**values, updated=time.time())
-    return connection.execute(statement).rowcount
+    statement = update(exchanges).values({"updated": time.time(), **values})
+    return sum(connection.execute(statement.where(exchanges.c.id.in_(batch))).rowcount for batch in _split_batches(ids))
+
+
+def _split_batches(ids: Collection[int]) -> Iterator[list[int]]:
+    """Split ids into as many as one SQL statement takes."""
+    ordered = sorted(ids)
+    return (ordered[start : start + _BATCH_SIZE] for start in range(0, len(ordered), _BATCH_SIZE))
