@@ -13,6 +13,7 @@ from pathlib import Path
 
 from sqlalchemy import Engine, select
 
+from preftune.data.token_cache import remove_cached_data
 from preftune.errors import UserError
 from preftune.feedback.database import DATABASE_FILE, get_project_id, get_setting, log_event, set_setting
 from preftune.feedback.deployments import list_models
@@ -116,6 +117,7 @@ def clean_runs(engine: Engine, erasure: Erasure) -> Cleanup:
         try:
             changed = scrub_folders(folders, erasure)
             if changed:
+                remove_cached_data(run)
                 changed += _empty_job_logs([*folders, run.parent / ROUND_JOB])
             if changed and is_unfinished_round:
                 _restart_round(run)
