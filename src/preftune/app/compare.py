@@ -338,7 +338,7 @@ def _open_comparison(engine: Engine, runs: Path, run: str) -> ComparedRun:
 
 def _put_baseline_first(stored: SideBySide, baseline: str, candidate: str) -> SideBySide:
     """Swap the two models of a round's comparison, and give them the names that its votes use."""
-    facts = {**stored.facts, "held_out": False}
+    facts = {"left_out": 0, **stored.facts, "held_out": False}
     for name in ("invented", "refusals"):
         facts[name] = {record: pair[::-1] for record, pair in stored.facts.get(name, {}).items()}
     asked = tuple(replace(row, answers=row.answers[::-1]) for row in stored.asked)
