@@ -28,7 +28,7 @@ def test_each_line_is_answered_and_an_empty_line_forgets(
 ) -> None:
     seen = []
 
-    def fake(model, tokenizer, turns, sampling, seed, write):
+    def fake(model, tokenizer, turns, sampling, seed, write, number=0):
         seen.append([m.content for m in turns])
         write(f"reply {len(seen)}")
         return ChatReply(f"reply {len(seen)}", cut=False, prompt_tokens=1, tokens=1)
@@ -76,7 +76,7 @@ def test_several_models_answer_side_by_side_and_each_remembers_its_own_answers(
     models = [str(tiny.save(tmp_path / name)) for name in ("old", "new")]
     seen = []
 
-    def fake(model, tokenizer, turns, sampling, seed, write):
+    def fake(model, tokenizer, turns, sampling, seed, write, number=0):
         seen.append([m.content for m in turns])
         write(said := f"answer {len(seen)}")
         return ChatReply(said, cut=False, prompt_tokens=1, tokens=1)

@@ -23,7 +23,7 @@ RELEVANCE_VARIABLE = "PREFTUNE_RELEVANCE_MODEL"
 """The environment variable that selects the model; `none` turns the check off."""
 QA_MODEL = "deepset/roberta-base-squad2"
 MIN_ANSWERABILITY = -5.5
-"""Below 0, because the model finds no span for many yes/no questions. Chosen in `studies/grounding/relevance.py`."""
+"""Below 0, because the model finds no span for many yes/no questions. Chosen on development questions."""
 _MAX_TOKENS = 512
 
 
