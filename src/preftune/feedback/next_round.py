@@ -28,6 +28,7 @@ from preftune.errors import UserError
 from preftune.feedback import deployments, images
 from preftune.feedback.ab_test import describe_anonymous_ratings
 from preftune.feedback.annotation_rows import load_valid_annotations
+from preftune.feedback.copies import remember_runs_folder
 from preftune.feedback.database import get_project_id, snapshot_database
 from preftune.feedback.deployments import DeployedModel
 from preftune.feedback.exchange_records import CAPPED_REASON, MIN_USER_CAP, build_exchange_records
@@ -40,7 +41,7 @@ from preftune.feedback.methods import (
 )
 from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX
 from preftune.feedback.promotion import ComparisonOptions, judge_candidate, reopen_undecided_candidate
-from preftune.feedback.retention import expire_exchanges
+from preftune.feedback.retention import erase_pending_copies, expire_exchanges
 from preftune.feedback.round_status import RoundStatus, set_round_status
 from preftune.feedback.schema import exchanges
 from preftune.language import plural, t
@@ -115,8 +116,9 @@ def run_next_round(
     Raises UserError if there is neither a candidate nor a model to train, and RoundRunningError if a round is running.
     """
     _check_overrides(overrides)
+    remember_runs_folder(engine, runs)
+    expire_exchanges(engine)  # before the lock, which keeps the candidate's folder from being cleaned
     with _lock_rounds(engine, runs):
-        expire_exchanges(engine)
         deployment = deployments.get_deployment(engine)
         live = deployment.live
         if live is None:
@@ -130,6 +132,7 @@ def run_next_round(
         if warning := describe_anonymous_ratings(engine, since=live.details.get("feedback_until", 0.0)):
             status = replace(status, sentences=[*status.sentences, warning])
         set_round_status(engine, status)
+    erase_pending_copies(engine)
     return status
 
 

@@ -28,6 +28,7 @@ from preftune.feedback.exchange_records import cap_per_user, has_text_prompt
 from preftune.feedback.exchanges import row_to_exchange
 from preftune.feedback.images import from_stored_prompt, to_stored_prompt
 from preftune.feedback.kinds import iter_pairwise_outcomes
+from preftune.feedback.masking import mask_turns
 from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX, NO_ANSWER, Item
 from preftune.feedback.progress import TaskProgress, get_task_progress
 from preftune.feedback.retention import EXCHANGE_KEY
@@ -126,7 +127,7 @@ def _load_project_prompts(engine: Engine) -> list[Example]:
     with engine.connect() as connection:
         logged = [row_to_exchange(row) for row in connection.execute(newest)]
     prompts = [
-        Example(from_stored_prompt(exchange.messages), (), meta={EXCHANGE_KEY: exchange.id})
+        Example(from_stored_prompt(mask_turns(exchange.messages)), (), meta={EXCHANGE_KEY: exchange.id})
         for exchange in cap_per_user(list(filter(has_text_prompt, logged)))
     ]
     for vote in reversed(load_valid_annotations(engine)[0]):

@@ -250,17 +250,15 @@ def forget(
     user: Annotated[str, typer.Argument(help="The end user's id, as sent in `user`.", show_default=False)],
     project: Project = PROJECT,
 ) -> None:
-    """Delete one end user's conversations and feedback."""
+    """Delete one end user's conversations and feedback, also from the project's runs."""
     require_packages("sqlalchemy")
     from preftune.feedback.database import open_existing_database
     from preftune.feedback.retention import delete_end_user
 
     deleted = delete_end_user(open_existing_database(project), user)
     print_result(plural("{n} recorded answer deleted.", "{n} recorded answers deleted.", deleted.exchanges))
-    if deleted.models:
-        print_result(t("These models have learned from them: {names}", ", ".join(deleted.models)))
-    if deleted.exchanges:
-        print_result(t("Runs, exports and backups keep their own copies. Delete those separately."))
+    for sentence in deleted.describe():
+        print_result(sentence)
 
 
 def expire(
@@ -275,6 +273,8 @@ def expire(
     engine = open_existing_database(project)
     if days is not None:
         retention.set_retention_days(engine, days)
-    count = retention.expire_exchanges(engine)
-    print_result(plural("{n} recorded answer deleted.", "{n} recorded answers deleted.", count))
+    deleted = retention.delete_expired_exchanges(engine)
+    print_result(plural("{n} recorded answer deleted.", "{n} recorded answers deleted.", deleted.exchanges))
+    for sentence in deleted.describe():
+        print_result(sentence)
     print_result(t("Conversations are kept for {n} days.", retention.get_retention_days(engine)))
