@@ -97,7 +97,10 @@ COMMON_CURVES = (
         main=True,
     ),
     CurveSpec(
-        ("kl",), "KL to the reference", "How far the model has moved from the reference model.", "nats", main=True
+        ("kl",),
+        "KTO's reference point",
+        "A KL estimate from mismatched prompts and responses, clamped at 0. It is often 0, even if the model changes.",
+        "nats",
     ),
     CurveSpec(("lr",), "Learning rate"),
     CurveSpec(("grad_norm",), "Gradient norm", "Before clipping. A spike often comes from an unusual record."),
