@@ -55,6 +55,8 @@ class PreparedRun(ABC):
     model_hash: str
     learns_from: Sequence[Example] = ()
     """The training records before tokenization."""
+    training_prompts: TrainingPrompts | None = None
+    """The keys of their prompts, if they are already known."""
 
     @abstractmethod
     def check(self) -> Iterator[CheckResult]:
@@ -100,7 +102,8 @@ def train_run(name: str, config: RunConfig, console: Console) -> None:
             split=split_rule,
         ):
             if job.world.first and run.learns_from:
-                TrainingPrompts.of(run.learns_from, config.model, split_rule).write(job.output)
+                prompts = run.training_prompts or TrainingPrompts.of(run.learns_from)
+                prompts.add_start(config.model, split_rule).write(job.output)
             run.train(job)
             if job.world.first and (job.output / FINAL).is_dir():
                 copy_trained_on(job.output, job.output / FINAL)
