@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
@@ -18,6 +17,7 @@ from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.records import Example, Message, Response
 from preftune.language import t
 from preftune.sampling.journal import Journal, open_partial_journal, work_through
+from preftune.sampling.progress import SamplingProgress
 from preftune.sampling.samples import PromptIds, ResponseRequest, Sample
 from preftune.sampling.sampling import SamplingParams
 from preftune.utils.signals import GracefulStop
@@ -78,16 +78,13 @@ def sample_to_file(
 
             def sample_missing(on_done: Callable[..., None], should_stop: Callable[[], bool]) -> bool | None:
                 done = total - sum(map(len, missing))
-                tokens = 0
-                start = time.monotonic()
                 on_done(done)
-                for generated in sampler.generate(prompts, numbers, sampling, seed, should_stop=should_stop):
+                progress = SamplingProgress(on_done, total, sampling.max_new_tokens, done)
+                samples = sampler.generate(prompts, numbers, sampling, seed, should_stop=should_stop)
+                for generated in progress.follow(sampler, samples):
                     sample = replace(generated, number=generated.number - offsets[generated.prompt])
                     journal.add(_to_journal_line(examples[sample.prompt], sample, tokenizer))
-                    tokens += len(sample.written)
-                    done += 1
-                    on_done(done, f"{tokens / max(time.monotonic() - start, 1e-9):.0f} tokens/s")
-                return done == total or None
+                return progress.done == total or None
 
             work_through(sample_missing, console, t("responses of {source}", source), total, stop)
         records = _build_records(examples, journal, n, source)
