@@ -29,7 +29,7 @@ INSTRUCTION_COLUMNS = ("instruction_id_list", "kwargs", "task")
 """`task` is optional: the prompt without its instructions."""
 MIN_NEW_WORDS = 5
 """Distinct words that an answer must have beyond those of its prompt."""
-MAX_CLOSER_TASKS = 0
+MAX_CLOSER_TASKS = 1
 """How many of the unrelated background tasks may be more similar to an answer than its own task."""
 _FIXED_ANSWER_TYPE = "detectable_format:constrained_response"
 """Its correct answers are fixed phrases, which no content check would pass."""
