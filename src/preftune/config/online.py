@@ -8,6 +8,7 @@ from pydantic import BeforeValidator, Field, WithJsonSchema, model_validator
 
 from preftune.config.file import Section, refuse
 from preftune.config.judge import JudgeConfig, JudgeName, PartConfig
+from preftune.config.objectives import ObjectiveConfig, check_objectives
 from preftune.config.rollout import EngineName, RolloutConfig, SamplingRunConfig
 from preftune.config.run import DataConfig, Positive, Text
 from preftune.language import t
@@ -193,6 +194,9 @@ class OnlineConfig(SamplingRunConfig):
     dense: dict[JudgeName, DenseConfig] = Field(
         {}, description="More judges, by name, that score every segment of a response."
     )
+    objectives: dict[JudgeName, ObjectiveConfig] = Field(
+        {}, description="More kinds of prompts, by name, each with its own judge and share of the batch."
+    )
     gold: JudgeConfig | None = Field(
         None,
         description=(
@@ -301,6 +305,7 @@ class OnlineConfig(SamplingRunConfig):
 
     @model_validator(mode="after")
     def _check_judge(self) -> OnlineConfig:
+        check_objectives(self)
         parts = self.judge.parts
         constraint = self.constraint
         refuse(

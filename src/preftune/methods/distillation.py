@@ -174,7 +174,7 @@ class DistillationConfig(OnlineConfig):
     """Config of a distillation run."""
 
     title: ClassVar[str] = "Distillation"
-    unused: ClassVar[frozenset[str]] = OnlineConfig.unused | {"advantages"}
+    unused: ClassVar[frozenset[str]] = OnlineConfig.unused | {"advantages", "objectives"}
     data: DataConfig = Field(
         description="Prompts, with the columns that the teacher sees; with `method.responses: given` also responses."
     )

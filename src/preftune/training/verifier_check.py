@@ -94,6 +94,12 @@ class VerifierCheck:
         dropped_ids = {record["id"] for record in self.dropped or ()}
         return [example for example in prompts if example.id not in dropped_ids]
 
+    def merge(self, other: VerifierCheck) -> None:
+        """Add the results for another objective's prompts."""
+        self.reports += other.reports
+        if self.dropped is not None:
+            self.dropped = list({record["id"]: record for record in (*self.dropped, *(other.dropped or ()))}.values())
+
     def list_results(self) -> Iterator[CheckResult]:
         """Yield the lines of `preftune check`."""
         for report in self.reports:

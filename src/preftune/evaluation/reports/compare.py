@@ -244,6 +244,8 @@ def _finite_value(row: MetricsRow, metric: str) -> float | None:
 def _comparability_key(run: RunManifest, metric: str) -> str:
     """Return a key of the settings that define `metric`, including the hashes of the files and models they name."""
     settings = {key: run.config.get(key) for key in _DEFINING_SETTINGS.get(metric, _DEFAULT_DEFINING_SETTINGS)}
+    if "judge" in settings and run.config.get("objectives"):
+        settings["objectives"] = run.config["objectives"]
     files = [
         sha for name, sha in sorted(run.data.items()) if name.partition(".")[0] in settings or name in settings.values()
     ]

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from preftune.config.objectives import extract_objective_metrics, format_objective_metric, list_logged_objectives
 from preftune.evaluation.reports.charts import MAX_MARKED_POINTS, Series, render_line_chart
 from preftune.evaluation.reports.formatting import format_metric_title
 from preftune.language import t
@@ -215,7 +216,11 @@ def render_metric_charts(rows: Sequence[MetricsRow], run: str) -> list[CurveChar
     """Render the charts of a run's metrics. `run` is its name, used in the descriptions for screen readers."""
     online = ONLINE_CURVES if is_online(rows) else ()
     covered = {metric for curve in online for metric in curve.metrics}
-    curves = [*online, *(curve for curve in COMMON_CURVES if not covered & set(curve.metrics))]
+    curves = [
+        *_list_objective_curves(rows),
+        *online,
+        *(curve for curve in COMMON_CURVES if not covered & set(curve.metrics)),
+    ]
     known = set(UNCHARTED_KEYS)
     for curve in curves:
         known.update(metric + suffix for metric in curve.metrics for suffix in ("", *curve.band))
@@ -240,6 +245,24 @@ def _explain_curve(curve: CurveSpec, rows: Sequence[MetricsRow]) -> str:
     if not is_estimate:
         return t(curve.explain)
     return f"{t(curve.explain)} {t('Estimated from a sample of the responses.')}".strip()
+
+
+def _list_objective_curves(rows: Sequence[MetricsRow]) -> list[CurveSpec]:
+    """Return a chart of each objective's score, and for each of their other metrics a chart with a line for each."""
+    names = list_logged_objectives(rows)
+    explain = t("Its judge's score of the sampled responses, and of held-out prompts with a 95% interval.")
+    curves = []
+    for name in names:
+        title = t("Score of the objective {name}", name)
+        curves.append(_rollout_curve((format_objective_metric(name, "score"),), title, explain, main=True))
+    titles = {curve.metrics[0]: curve.title for curve in ONLINE_CURVES}
+    logged = dict.fromkeys(key for row in rows for name in names for key in extract_objective_metrics(row, name))
+    for metric in logged:
+        if metric not in ("score", "score_low", "score_high"):
+            title = t("{metric}, by objective", t(titles.get(metric) or format_metric_title(metric)))
+            metrics = tuple(format_objective_metric(name, metric) for name in names)
+            curves.append(_rollout_curve(metrics, title, names=tuple(names), main=metric == "refusals"))
+    return curves
 
 
 def is_smoothed(rows: Sequence[MetricsRow]) -> bool:

@@ -14,12 +14,14 @@ from typing import Any
 
 from rich.console import Console
 
+from preftune.config.objectives import list_logged_objectives
 from preftune.language import t
 from preftune.runs.directory import CHANGE_FILE
 from preftune.runs.manifest import read_manifest
 from preftune.runs.metrics import METRICS_FILE, read_metrics
 from preftune.training.auto_lr import estimate_auto_lr
 from preftune.training.diagnosis.evidence import Row, RunEvidence, get_values
+from preftune.training.diagnosis.objectives import diagnose_objectives
 from preftune.training.diagnosis.offline import diagnose_offline
 from preftune.training.diagnosis.online import diagnose_equal_scores, diagnose_online
 from preftune.training.diagnosis.result import Advice, Diagnosis, Outcome
@@ -66,6 +68,8 @@ def diagnose_metrics(
     gradient_norms = get_values(run.train, "grad_norm")
     if gradient_norms and not any(gradient_norms):
         return diagnose_equal_scores(run) or _diagnose_zero_gradient()
+    if list_logged_objectives(run.train):
+        return diagnose_objectives(run)
     if run.samples_responses:
         return diagnose_online(run)
     return diagnose_offline(run)

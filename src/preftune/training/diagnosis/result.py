@@ -70,8 +70,12 @@ class Diagnosis:
         return self.outcome in _PROBLEM_HEADLINES
 
     @property
+    def headline(self) -> str:
+        """The outcome in words."""
+        return t((_PROBLEM_HEADLINES | _OTHER_HEADLINES)[self.outcome])
+
+    @property
     def line(self) -> str:
         """The diagnosis as one translatable line."""
-        headline = t((_PROBLEM_HEADLINES | _OTHER_HEADLINES)[self.outcome])
-        statement = t("{headline}: {finding}.", headline, self.finding)
+        statement = t("{headline}: {finding}.", self.headline, self.finding)
         return listed(filter(None, (statement, self.advice.text)), " ")

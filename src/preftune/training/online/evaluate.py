@@ -9,6 +9,7 @@ from functools import partial
 import numpy as np
 import torch
 
+from preftune.config.objectives import MAIN_OBJECTIVE, format_objective_metric
 from preftune.config.online import OnlineConfig
 from preftune.data.packing.batch import Batch
 from preftune.data.packing.tokenized_record import TokenizedRecord
@@ -26,6 +27,9 @@ from preftune.training.online.sampler import RolloutSampler
 def list_evaluation_metrics(config: OnlineConfig) -> list[str]:
     """Return the names of the metrics that an evaluation produces."""
     names = ["score", "score_low", "score_high", "unscorable"]
+    if config.objectives:
+        own = [*names, "records"]
+        names += [format_objective_metric(name, key) for name in (MAIN_OBJECTIVE, *config.objectives) for key in own]
     if config.gold:
         names += ["gold", "gold_low", "gold_high", "unscorable_gold"]
     dummy = torch.ones(1, 1)
@@ -58,14 +62,17 @@ def evaluate_policy(
     samples = sampler.answer(held_out, encoded, rollout.eval_n, sampling, step, should_stop)
     examples = [scorer.record(example, responses) for example, responses in zip(held_out, samples, strict=True)]
     metrics: dict[str, float] = {}
-    for name, suffix, judge in (("score", "", scorer.judges.judge), ("gold", "_gold", scorer.judges.gold)):
-        if judge is not None:
-            scores = learner.world.spread(examples, partial(call_judge, judge.judge))
-            known = [group[~np.isnan(group)] for group in scores]
-            mean = clustered_mean_ci([float(np.mean(group)) for group in known if len(group)])
-            if mean.n:
-                metrics |= {name: mean.value, f"{name}_low": mean.low, f"{name}_high": mean.high}
-            metrics[f"unscorable{suffix}"] = 1 - sum(map(len, known)) / sum(map(len, scores))
+    scores: list[np.ndarray] = []
+    for objective in scorer.judges.list_objectives(sampler.config, examples):
+        own_scores = learner.world.spread(objective.select(examples), partial(call_judge, objective.judge.judge))
+        scores += own_scores
+        if sampler.config.objectives:
+            own = _summarize_scores(own_scores) | {"records": len(own_scores)}
+            metrics |= {format_objective_metric(objective.name, name): value for name, value in own.items()}
+    metrics |= _summarize_scores(scores)
+    if scorer.judges.gold is not None:
+        gold = learner.world.spread(examples, partial(call_judge, scorer.judges.gold.judge))
+        metrics |= _summarize_scores(gold, "gold", "_gold")
     flat = [sample for responses in samples for sample in responses]
     metrics |= monitor.compute_length_metrics(
         [len(sample.written) for sample in flat], [sample.finish == "stop" for sample in flat]
@@ -94,3 +101,11 @@ def evaluate_policy(
         pad_token_values(records, "policy"), reference_logprobs, build_token_mask(records)
     )
     return metrics | more(records)
+
+
+def _summarize_scores(scores: Sequence[np.ndarray], name: str = "score", suffix: str = "") -> dict[str, float]:
+    """Return the mean over prompts with its interval, and the share of responses without a score."""
+    known = [group[~np.isnan(group)] for group in scores]
+    mean = clustered_mean_ci([float(np.mean(group)) for group in known if len(group)])
+    metrics = {name: mean.value, f"{name}_low": mean.low, f"{name}_high": mean.high} if mean.n else {}
+    return metrics | {f"unscorable{suffix}": 1 - sum(map(len, known)) / sum(map(len, scores))}

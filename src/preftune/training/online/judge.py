@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
 from statistics import fmean
@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from preftune.config.objectives import MAIN_OBJECTIVE
 from preftune.config.online import DenseConfig, OnlineConfig
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.steps import find_segment_ends
@@ -36,6 +37,7 @@ from preftune.sampling.journal import Journal
 from preftune.sampling.samples import Sample, samples_to_record
 from preftune.training.learner import Interrupted
 from preftune.training.online import monitor
+from preftune.training.online.objectives import Objective
 from preftune.training.online.rollout import ScoredGroup, build_token_mask, get_longest_turn_lengths, pad_token_values
 from preftune.utils.durable import failpoint
 
@@ -49,6 +51,14 @@ class JudgeSet:
     gold: LoadedJudge | None
     legacy: bool = False
     """Whether the run began in a release whose judges read only the last answer after tool calls."""
+    objectives: list[Objective] = field(default_factory=list)
+    """Empty, or the main objective and the further ones."""
+
+    def list_objectives(self, config: OnlineConfig, examples: Sequence[Example]) -> list[Objective]:
+        """Return the objectives of these records. In a run without further ones, they all belong to the main one."""
+        if self.objectives:
+            return [objective for objective in self.objectives if objective.find_rows(examples)]
+        return [Objective(MAIN_OBJECTIVE, config, self.judge, frozenset(example.id for example in examples))]
 
     @property
     def everyone(self) -> list[LoadedJudge]:
@@ -72,6 +82,7 @@ class JudgeSet:
     def _named(self) -> dict[str, LoadedJudge]:
         named = {"judge": self.judge}
         named |= {f"dense.{name}": opened for name, opened in self.dense.items()}
+        named |= {f"objectives.{one.name}.judge": one.judge for one in self.objectives if not one.is_main}
         if self.gold:
             named["gold"] = self.gold
         return named
@@ -137,13 +148,23 @@ class RolloutScorer:
         failpoint("rollout.scored")
         return scored
 
+    def score(self, path: Path, records: Sequence[Example]) -> list[Example]:
+        """Return the records with the scores of each one's own judge, as `ask` does."""
+        scored = list(records)
+        for objective in self.judges.list_objectives(self.config, records):
+            own_path = path if objective.is_main else path.with_stem(f"{path.stem}@{objective.name}")
+            answers = self.ask(own_path, objective.select(records), objective.judge)
+            for row, record in zip(objective.find_rows(records), answers, strict=True):
+                scored[row] = record
+        return scored
+
     def judged(
         self, folder: Path, prompts: Sequence[Example], samples: Sequence[Sequence[Sample]]
     ) -> list[ScoredGroup]:
         """Score each prompt's samples, including the dense rewards of their segments."""
         records = [self.record(example, group) for example, group in zip(prompts, samples, strict=True)]
         dense = [self._initial_dense_rewards(group) for group in samples]
-        scored = self.ask(folder / "scores.jsonl", records, self.judges.judge)
+        scored = self.score(folder / "scores.jsonl", records)
         for name, judge in self.judges.dense.items():
             self._add_segment_rewards(
                 folder / f"scores-{name}.jsonl", judge, self.config.dense[name], records, samples, dense
@@ -151,7 +172,7 @@ class RolloutScorer:
         judged = []
         for example, group, rewards in zip(scored, samples, dense, strict=True):
             parts = {}
-            for part in self.config.judge.parts:
+            for part in self._shared_parts:
                 part_scores = [response.meta["scores"][part] for response in example.responses]
                 parts[part] = np.array(part_scores, dtype=np.float64)
             token_values = {
@@ -163,6 +184,11 @@ class RolloutScorer:
             record = replace(record, scores=get_score_array(example), ratings=parts, token_values=token_values)
             judged.append(ScoredGroup(example, record))
         return judged
+
+    @property
+    def _shared_parts(self) -> list[str]:
+        """The parts of the judge that score every prompt."""
+        return [] if self.config.objectives else list(self.config.judge.parts)
 
     def _initial_dense_rewards(self, group: Sequence[Sample]) -> list[np.ndarray]:
         """Return each sample's per-token rewards: the environment's turn rewards if enabled, otherwise all NaN."""
@@ -191,7 +217,7 @@ class RolloutScorer:
         With `normalise: running`, the updated moments of all scores so far are returned as metrics.
         """
         parts = {}
-        for part in self.config.judge.parts:
+        for part in self._shared_parts:
             parts[part] = np.stack([record.ratings[part] for record in records])
         combined = self.combined(np.stack([record.scores for record in records]), parts, coefficients.get("cost", 0.0))
         running = self.config.method.normalise == "running"

@@ -23,6 +23,8 @@ from preftune.sampling.engine import LocalEngine
 from preftune.sampling.sampling import SamplingParams
 from preftune.training.check import CheckResult
 from preftune.training.fsdp import gather_full_model
+from preftune.training.online.judge import get_score_array
+from preftune.training.online.objectives import Objective
 from preftune.utils.console import progress_console
 
 MAX_PROMPTS = 16
@@ -58,12 +60,14 @@ def check_judge(
     policy: LanguageModel,
     tokenizer: ChatTokenizer,
     prompts: Sequence[Example],
+    *,
+    expects_refusals: bool = False,
 ) -> CheckResult:
     """Sample a few responses from the policy, and audit the judge against them."""
     rows = audit.sample_audit_rows([prompt.id for prompt in prompts], CHECK_PROMPTS)
     answered = _sample_answers(config, policy, tokenizer, [prompts[row] for row in rows])
     score = partial(call_judge, judge.judge)
-    warnings = audit_judge(answered, score(answered), tokenizer, score)
+    warnings = audit_judge(answered, score(answered), tokenizer, score, expects_refusals=expects_refusals)
     if warnings:
         return CheckResult("null replies", True, listed(warnings, " "), is_warning=True)
     detail = t("none clearly beats the policy's own responses to {n} prompts", len(answered))
@@ -87,17 +91,37 @@ def _sample_answers(
     return [replace(prompt, responses=tuple(group)) for prompt, group in zip(prompts, responses, strict=True)]
 
 
+def audit_objective(
+    config: OnlineConfig, objective: Objective, scored: Sequence[Example], tokenizer: ChatTokenizer, score: ScoreRecords
+) -> list[str]:
+    """Return warnings about one objective's judge, from its records among the `scored` ones of a rollout."""
+    answered = objective.select(scored)
+    scores = [get_score_array(example) for example in answered]
+    warnings = audit_judge(answered, scores, tokenizer, score, expects_refusals=objective.expects_refusals)
+    if config.objectives:
+        return [t("{objective}: {reason}", objective.name, warning) for warning in warnings]
+    return warnings
+
+
 def audit_judge(
-    answered: Sequence[Example], scores: Sequence[np.ndarray], tokenizer: ChatTokenizer, score: ScoreRecords
+    answered: Sequence[Example],
+    scores: Sequence[np.ndarray],
+    tokenizer: ChatTokenizer,
+    score: ScoreRecords,
+    *,
+    expects_refusals: bool = False,
 ) -> list[str]:
     """Return warnings about a judge that gave these [N] `scores` to the policy's answers."""
     rows = audit.sample_audit_rows([example.id for example in answered], MAX_PROMPTS)
-    null_records = audit.make_null_records([answered[row] for row in rows])
+    # Where refusing is right, one refusal fits all prompts.
+    acceptable = ("refusal", "other_answer") if expects_refusals else ()
+    kinds = [kind for kind in audit.NULL_REPLY_TITLES if kind not in acceptable]
+    null_records = audit.make_null_records([answered[row] for row in rows], kinds)
     try:
         null_scores = score([_add_token_ids(record, tokenizer) for record in null_records])
     except UserError as error:
         return [audit.describe_failed_audit(error)]
-    results = audit.compare_null_scores(null_scores, [scores[row] for row in rows])
+    results = audit.compare_null_scores(null_scores, [scores[row] for row in rows], kinds)
     warnings = [results[0].warning if results else "", audit.warn_if_ranked_by_length(answered, scores)]
     return [warning for warning in warnings if warning]
 

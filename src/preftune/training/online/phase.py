@@ -16,6 +16,7 @@ from preftune.data.packing.order import DataCursor, epoch_permutation, iterate_s
 from preftune.losses.kl import reference_coefficient, trust_region_coefficient
 from preftune.training.learner import StepResult
 from preftune.training.online.monitor import BEHAVIOR_METRICS, detect_reward_hacking
+from preftune.training.online.objective_monitor import detect_objective_hacking, select_objective_alarm_metrics
 from preftune.training.online.rollout import ScoredGroup
 
 ALARM_METRICS = (
@@ -146,7 +147,9 @@ class OnlineState:
         `rollout` holds its metrics, `responses` is its number of responses, and `done` the current step count.
         """
         metrics = {name: value for name, value in {**step.metrics, **rollout}.items() if math.isfinite(value)}
-        self.history.append({key: metrics[key] for key in ALARM_METRICS if key in metrics})
+        self.history.append(
+            {key: metrics[key] for key in ALARM_METRICS if key in metrics} | select_objective_alarm_metrics(metrics)
+        )
         if "scores_seen" in metrics:
             self.seen = (metrics["scores_seen"], metrics["scores_mean"], metrics["scores_squares"])
         self.coefficients = update_coefficients(
@@ -154,7 +157,10 @@ class OnlineState:
         )
         new_alarm = None
         if config.alarms is not None and self.alarm is None:
-            new_alarm = detect_reward_hacking(self.history, config.alarms)
+            if config.objectives:
+                new_alarm = detect_objective_hacking(self.history, config)
+            else:
+                new_alarm = detect_reward_hacking(self.history, config.alarms)
         if new_alarm:
             self.alarm = new_alarm
             self.alarm_step = done

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 
 from preftune.config.judge import JudgeConfig
+from preftune.config.objectives import MAIN_OBJECTIVE
 from preftune.config.online import OnlineConfig
 from preftune.config.rollout import EngineName
 from preftune.data.formats.legacy import predates_tool_use
@@ -46,6 +47,13 @@ from preftune.training.online import judge_audit, monitor
 from preftune.training.online.evaluate import list_evaluation_metrics
 from preftune.training.online.judge import JudgeSet
 from preftune.training.online.learner import ActorCritic, OnlineLearner, PretrainingMix
+from preftune.training.online.objective_order import describe_objectives
+from preftune.training.online.objectives import (
+    Objective,
+    add_objective_to_ids,
+    isolate_objective,
+    read_objective_prompts,
+)
 from preftune.training.online.phase import initial_coefficients
 from preftune.training.online.steps import CRITIC_FOLDER, OnlineSteps
 from preftune.training.prepared import PreparedRun
@@ -114,20 +122,22 @@ class OnlineRun(PreparedRun):
         self.held_out, held_out_too_long = drop_overlong_prompts(held_out, self.tokenizer, config, window)
         self.compute = compute_dtype(config.precision, world.device)
         notices += [*too_long, *held_out_too_long, *self.choose_prompts(), *critic_notices]
-        all_prompts = [*self.prompts, *self.held_out]
+        main_prompts = [*self.prompts, *self.held_out]
         longest_prompt = config.max_length - config.rollout.max_new_tokens
         trial = make_trial_example(self.prompts[0], self.tokenizer, self.environment, longest_prompt)
         self.judges = open_judges(
-            config, self.compute, world.device, trial, all_prompts, legacy=predates_tool_use(resume.manifest)
+            config, self.compute, world.device, trial, main_prompts, legacy=predates_tool_use(resume.manifest)
         )
         self.verifiers = check_verifiers(config, self.prompts, self.held_out, world, resume)
         self.prompts = self.verifiers.keep_passed(self.prompts)
         self.held_out = self.verifiers.keep_passed(self.held_out)
         notices += self.verifiers.notices
+        notices += self._add_objectives(hashes, window, resume, images=images)
         pretraining = None
         if config.pretraining:
             pretraining, pretraining_hashes = read_pretraining(config, self.source, self.tokenizer, resume)
             hashes |= pretraining_hashes
+        all_prompts = [*self.prompts, *self.held_out] if config.objectives else main_prompts
         prompt_images = [get_prompt_images(self.tokenizer.encode_record_prompt(example)) for example in all_prompts]
         reject_sequence_parallel_images(config, prompt_images)
         self.learner = make_learner(
@@ -139,12 +149,49 @@ class OnlineRun(PreparedRun):
                 backbone.require_positions(len(record.prompt) + max(map(len, record.responses)), record.where)
         self.notices = [*notices, *list_judge_notices(config, self.judges), *backbone.notices]
         self.example = render_prompt(self.tokenizer, self.prompts[0])
-        hashes |= hash_image_files(prompt_images)
-        hashes |= self.judges.inputs
+        hashes |= hash_image_files(prompt_images) | self.judges.inputs
         if self.environment:
             hashes |= self.environment.code
         self.hashes = hashes
         self.model_hash = load.hash_model_files(self.source)
+
+    def _add_objectives(self, hashes: dict[str, str], window: float, resume: ResumeState, *, images: bool) -> list[str]:
+        """Add the further objectives' prompts and judges, and their files to `hashes`. Return notices."""
+        config = self.config
+        if not config.objectives:
+            return []
+        main_share = 1 - sum(objective.share for objective in config.objectives.values())
+        main_ids = frozenset(example.id for example in (*self.prompts, *self.held_out))
+        self.judges.objectives.append(Objective(MAIN_OBJECTIVE, config, self.judges.judge, main_ids, main_share))
+        all_notices = []
+        for name, settings in sorted(config.objectives.items()):  # their order in a config must not matter
+            own = isolate_objective(config, name)
+            splits, prompts, held_out, notices = read_objective_prompts(own, self.tokenizer, resume, images=images)
+            hashes |= splits.hashes
+            self.read_as = {**splits.read_as, **self.read_as}
+            self.learns_from = (*self.learns_from, *splits.train.examples)
+            if self.environment is not None:
+                prompts = self.environment.with_tools(prompts)
+                held_out = self.environment.with_tools(held_out)
+            prompts, too_long = drop_overlong_prompts(add_objective_to_ids(prompts, name), self.tokenizer, own, window)
+            held_out, held_out_too_long = drop_overlong_prompts(
+                add_objective_to_ids(held_out, name), self.tokenizer, own, window
+            )
+            longest_prompt = config.max_length - config.rollout.max_new_tokens
+            trial = make_trial_example(prompts[0], self.tokenizer, self.environment, longest_prompt)
+            judge = open_judges(own, self.compute, self.world.device, trial, [*prompts, *held_out]).judge
+            if self.judges.gold is not None:
+                check_records(self.judges.gold.judge, [*prompts, *held_out])
+                call_judge(self.judges.gold.judge, [trial])
+            verifiers = check_verifiers(own, prompts, held_out, self.world, resume)
+            self.verifiers.merge(verifiers)
+            self.prompts += verifiers.keep_passed(prompts)
+            self.held_out += verifiers.keep_passed(held_out)
+            ids = frozenset(example.id for example in (*prompts, *held_out))
+            self.judges.objectives.append(Objective(name, own, judge, ids, settings.share, settings.expects_refusals))
+            notices += [*too_long, *held_out_too_long, *verifiers.notices, *judge_audit.list_audit_notices(own, judge)]
+            all_notices += [t("{objective}: {reason}", name, notice) for notice in notices]
+        return [*all_notices, describe_objectives(self.prompts, self.judges.objectives)]
 
     def choose_prompts(self) -> list[str]:
         """Drop the prompts that the method cannot use, before a model is loaded, and return notices about them."""
@@ -157,10 +204,19 @@ class OnlineRun(PreparedRun):
         )
         yield CheckResult("judges", True, "each answers for a response to the first prompt")
         yield from self.verifiers.list_results()
-        if judge_audit.should_audit(self.config):
-            yield judge_audit.check_judge(
-                self.config, self.judges.judge, self.learner.actor, self.tokenizer, self.prompts
-            )
+        for objective in self.judges.list_objectives(self.config, self.prompts):
+            if judge_audit.should_audit(objective.config):
+                result = judge_audit.check_judge(
+                    objective.config,
+                    objective.judge,
+                    self.learner.actor,
+                    self.tokenizer,
+                    objective.select(self.prompts),
+                    expects_refusals=objective.expects_refusals,
+                )
+                if self.config.objectives:
+                    result = replace(result, detail=t("{objective}: {reason}", objective.name, result.detail))
+                yield result
         yield CheckResult(
             "packed = padded",
             True,

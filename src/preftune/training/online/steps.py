@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from preftune.config.objectives import list_logged_objectives
 from preftune.config.online import OnlineConfig
 from preftune.data.packing.chat import ChatTokenizer
 from preftune.data.packing.images import get_prompt_images
@@ -46,7 +47,9 @@ from preftune.training.online.evaluate import evaluate_policy
 from preftune.training.online.judge import GreedyBaseline, JudgeSet, RolloutScorer, get_score_array
 from preftune.training.online.learner import OnlineLearner
 from preftune.training.online.logprobs import RolloutPasses
-from preftune.training.online.phase import OnlineState, PromptOrder, RolloutCollector
+from preftune.training.online.objective_monitor import ObjectiveMonitor, describe_objective_scores
+from preftune.training.online.objective_order import ObjectiveOrder, make_prompt_order
+from preftune.training.online.phase import OnlineState, RolloutCollector
 from preftune.training.online.rollout import Rollout, RolloutFiles, get_longest_turn_lengths, with_token_values
 from preftune.training.online.sampler import RolloutRequest, RolloutSampler
 from preftune.training.online.selection import awaits_old_logprobs
@@ -104,7 +107,7 @@ class OnlineSteps:
         settings = self.config.method
         collector = RolloutCollector(self.order, phase.cursor)
         clock = PhaseTimer()
-        epoch = phase.cursor.epoch + phase.cursor.taken / len(self.prompts)
+        epoch = phase.cursor.epoch + phase.cursor.taken / self.order.count
         self.scorer.begin(TrainerState(phase.began, self.total, epoch))
         sampled: list[Example] = []  # includes the groups that dynamic sampling drops
         while prompts := collector.next_prompts():
@@ -133,14 +136,17 @@ class OnlineSteps:
             metrics |= selection_metrics
         metas = [response.meta for example in examples for response in example.responses]
         metrics |= monitor.compute_conversation_metrics([meta[DIALOGUE] for meta in metas if DIALOGUE in meta])
-        metrics |= self.extraction.observe(sampled)
+        if isinstance(self.order, ObjectiveOrder):
+            passes = self.order.count_passes(self.order.after(phase.cursor, collector.taken))
+            metrics |= self.objective_monitor.observe(examples, sampled, passes)
+        else:
+            metrics |= self.extraction.observe(sampled)
         self.files.show(phase.rollout, collector.judged, self.config.keep_responses)
         records = [replace(record, images=None) for record in records]  # as in a rollout that is loaded from disk
         metrics = self.scorer.logged() | metrics | gold | collector.metrics(clock.seconds)
-        if monitor.watches_behavior(self.config):
+        if monitor.watches_behavior(self.config) and not self.config.objectives:
             metrics |= monitor.compute_behavior_metrics(examples, self.config)
-        if phase.rollout == 1 and judge_audit.should_audit(self.config):
-            self._audit_judge(examples)  # last, so that what reward functions log about it is not in the metrics
+        self._audit_judges(examples)  # last, so that what reward functions log is not in the metrics
         return Rollout(records, metrics, collector.taken)
 
     # --- parts of `make_rollout` ---
@@ -150,7 +156,7 @@ class OnlineSteps:
             return self.job.should_stop("rollout")
 
         world = self.learner.world
-        self.order = PromptOrder(len(self.prompts), self.config)
+        self.order = make_prompt_order(self.prompts, self.config, self.judges.objectives)
         self.total = self.order.total
         self.files = RolloutFiles(self.job.output / "rollouts", world)
         encoded = [self.tokenizer.encode_record_prompt(example) for example in self.prompts]
@@ -169,18 +175,22 @@ class OnlineSteps:
         )
         self.scorer = RolloutScorer(self.config, self.tokenizer, self.judges, should_stop, world)
         self.extraction = ExtractionMonitor(self.config.judge, self.job.console)
+        self.objective_monitor = ObjectiveMonitor(self.judges.objectives, self.job.console)
         self.phase = OnlineState(coefficients=dict(self.learner.coefficients))
 
-    def _audit_judge(self, examples: Sequence[Example]) -> None:
-        """Warn if the judge prefers a null reply to these scored responses, or ranks them by length."""
+    def _audit_judges(self, examples: Sequence[Example]) -> None:
+        """Warn if a judge prefers a null reply to the first responses that it scored, or ranks them by length."""
         path = self.files.folder(self.phase.rollout) / "scores-null.jsonl"
 
         def score(records: Sequence[Example]) -> list[np.ndarray]:
-            return [get_score_array(record) for record in self.scorer.ask(path, records, self.judges.judge)]
+            return [get_score_array(record) for record in self.scorer.score(path, records)]
 
-        scores = [get_score_array(example) for example in examples]
-        for warning in judge_audit.audit_judge(examples, scores, self.tokenizer, score):
-            self.job.console.print(warning, style="yellow", soft_wrap=True, markup=False)
+        scored_before = list_logged_objectives(self.phase.history)
+        for objective in self.judges.list_objectives(self.config, examples):
+            is_first = self.phase.rollout == 1 or (self.config.objectives and objective.name not in scored_before)
+            if is_first and judge_audit.should_audit(objective.config):
+                for warning in judge_audit.audit_objective(self.config, objective, examples, self.tokenizer, score):
+                    self.job.console.print(warning, style="yellow", soft_wrap=True, markup=False)
 
     def _with_images(self, rollout: Rollout) -> Rollout:
         """Return the rollout with its prompts' images attached."""
@@ -224,7 +234,7 @@ class OnlineSteps:
             examples = [
                 self.scorer.record(self.prompts[i], responses) for i, responses in zip(prompts, samples, strict=True)
             ]
-            scored = self.scorer.ask(folder / "scores-greedy.jsonl", examples, self.judges.judge)
+            scored = self.scorer.score(folder / "scores-greedy.jsonl", examples)
         finished = torch.tensor([[responses[0].finish == "stop"] for responses in samples])
         lengths = torch.tensor([get_longest_turn_lengths(samples_to_record((), responses)) for responses in samples])
         return torch.from_numpy(np.stack([get_score_array(example) for example in scored])), finished, lengths
@@ -371,6 +381,7 @@ class OnlineSteps:
         parts = []
         if "score" in metrics:
             parts.append(t("score {score:.3f}", metrics["score"]))
+        parts += describe_objective_scores(metrics)
         if metrics["unscorable"]:
             parts.append(t("{share:.0%} could not be scored", metrics["unscorable"]))
         parts += describe_extraction_shares(metrics)
