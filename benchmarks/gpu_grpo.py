@@ -32,15 +32,19 @@ class GrpoRun:
     processes: int = 1
 
 
-LORA = "lora.rank=16"
+RECIPE = Path(__file__).parents[1] / "recipes" / "gpu-grpo-gsm8k.yaml"
+ALL_WEIGHTS = "lora=null"
 CONTINUOUS = ("rollout.asynchronous=true", "rollout.max_staleness=2", "method.importance_cap=2")
 RUNS = {
-    "grpo-ipc": GrpoRun("GRPO, all weights by IPC", "ipc"),
-    "grpo-adapter": GrpoRun("GRPO, adapter only", "adapter", (LORA,), gpus=0),
-    "grpo-continuous": GrpoRun("GRPO, adapter only, continuous", "adapter", (LORA, *CONTINUOUS), gpus=0),
-    "grpo-sharded": GrpoRun("GRPO, sharded over two GPUs", "ipc", ("shard=full",), gpus=2, processes=2),
+    "grpo-ipc": GrpoRun("GRPO, all weights by IPC", "ipc", (ALL_WEIGHTS,)),
+    "grpo-adapter": GrpoRun("GRPO, adapter only", "adapter", gpus=0),
+    "grpo-continuous": GrpoRun("GRPO, adapter only, continuous", "adapter", CONTINUOUS, gpus=0),
+    "grpo-sharded": GrpoRun("GRPO, sharded over two GPUs", "ipc", (ALL_WEIGHTS, "shard=full"), gpus=2, processes=2),
     "grpo-nccl": GrpoRun(
-        "GRPO, continuous, by NCCL", "nccl", ("cluster.trainers=1", "cluster.samplers=1", *CONTINUOUS), gpus=2
+        "GRPO, continuous, by NCCL",
+        "nccl",
+        (ALL_WEIGHTS, "cluster.trainers=1", "cluster.samplers=1", *CONTINUOUS),
+        gpus=2,
     ),
 }
 
@@ -58,8 +62,8 @@ class MemoryLogger:
 
 
 def build_command(run: GrpoRun, folder: Path, place: Place, vllm: str) -> list[str]:
-    """Return the training command for the model and prompts in `folder`."""
-    command = [sys.executable, "-m", "preftune", "train", "grpo"]
+    """Return the recipe's command for the model and prompts in `folder`."""
+    command = [sys.executable, "-m", "preftune", "train", str(RECIPE)]
     if run.processes > 1:
         command[1:1] = ["-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={run.processes}"]
     settings = {
@@ -70,15 +74,13 @@ def build_command(run: GrpoRun, folder: Path, place: Place, vllm: str) -> list[s
         "callbacks": f"{__file__}:MemoryLogger",
         "max_steps": UPDATES,
         "prompts_per_step": 4,
-        "max_length": 256,
+        "eval_fraction": 0,
         "save_every": "null",
         "show_responses": 0,
-        "method.missing_eos": "keep",
         "rollout.max_new_tokens": 4 if place.tiny else 128,
         "rollout.engine": "vllm",
         "rollout.vllm.python": vllm,
         "rollout.vllm.weights": run.weights,
-        "rollout.vllm.arguments": '[--max-model-len, "512"]',
     }
     return [*command, *(f"{key}={value}" for key, value in settings.items()), *run.settings]
 

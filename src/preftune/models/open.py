@@ -188,15 +188,32 @@ def _prepare_model(
     notice = enable_fused_kernels(model.backbone.hf, model.backbone.device)
     if notice:
         model.backbone.notices.append(notice)
-    trainable = lora is not None or any(parameter.requires_grad for parameter in model.parameters())
     with _refusing_unknown_architectures(model.hf):
-        notice = choose_layout(model, backward=trainable and is_gpu(model.backbone.device))
+        notice = _probe_layout(model, lora, recompute_activations)
     if notice:
         model.backbone.notices.append(notice)
     _add_adapter(model, lora)
     model.to(device)
     if recompute_activations:
         _recompute_activations(model)
+
+
+def _probe_layout(
+    model: LanguageModel | RewardModel, lora: LoraConfig | None, recompute_activations: bool
+) -> str | None:
+    """Run `choose_layout`, on a GPU with the backward pass if the layers train. It needs no more memory than a step."""
+    trains = lora is not None or any(parameter.requires_grad for parameter in model.backbone.decoder.parameters())
+    if not (trains and is_gpu(model.backbone.device)):
+        return choose_layout(model)
+    if not recompute_activations:
+        return choose_layout(model, backward=True)
+    was_training = model.hf.training
+    _recompute_activations(model)
+    model.hf.train()  # transformers recomputes only in this mode
+    try:
+        return choose_layout(model, backward=True)
+    finally:
+        model.hf.train(was_training)
 
 
 @contextlib.contextmanager

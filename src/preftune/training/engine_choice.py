@@ -66,6 +66,8 @@ def _find_unsupported_feature(config: Any) -> str:
     """Return what the run needs and vLLM cannot do, or ""."""
     if config.logits:
         return t("vLLM cannot call a custom `logits` function")
+    if getattr(config.rollout, "merge_adapter", False):
+        return t("`rollout.merge_adapter` is a setting of the built-in engine")
     for _, temperature in config.rollout.list_temperatures():
         if reason := check_vllm_temperature(temperature):
             return reason

@@ -16,7 +16,9 @@ from preftune.models.load import is_encoder_config, locate_model, read_config
 from preftune.models.logprobs import GPU_CHUNK_BYTES
 from preftune.models.open import build_meta_model
 from preftune.models.policy import freeze_model
-from preftune.sampling.engine import DEFAULT_CACHE_BYTES, MAX_PREFILL_TOKENS
+from preftune.sampling.cache_budget import DEFAULT_CACHE_BYTES
+from preftune.sampling.engine import MAX_PREFILL_TOKENS
+from preftune.sampling.kv_cache import round_up_capacity
 
 FP32_BYTES = 4
 SPARE_GPU_BYTES = 2 * 2**30
@@ -84,9 +86,21 @@ def estimate_cache_budget(gigabytes: float, free: float) -> float:
 def estimate_rollout_cache_bytes(config: Any, compute: torch.dtype) -> float:
     """Return the bytes of the KV cache of a whole rollout: each prompt once, and its responses."""
     rollout = config.rollout
-    prompt = max(1, config.max_length - rollout.max_new_tokens)
-    tokens = config.prompts_per_rollout * (prompt + rollout.n * rollout.max_new_tokens)
-    return float(count_kv_values_per_token(read_architecture(config.model)) * compute.itemsize * tokens)
+    architecture = read_architecture(config.model)
+    prompt = round_up_capacity(max(1, config.max_length - rollout.max_new_tokens))
+    tokens = prompt + rollout.n * round_up_capacity(rollout.max_new_tokens)
+    keys_and_values = tokens * count_kv_values_per_token(architecture) * compute.itemsize
+    states = rollout.n * _count_linear_attention_state(architecture) * FP32_BYTES
+    return float(config.prompts_per_rollout * (keys_and_values + states))
+
+
+def _count_linear_attention_state(architecture: Any) -> int:
+    """Return the size of one response's state in a model with gated delta rule layers, such as Qwen3.5; else 0."""
+    text = architecture.get_text_config()
+    if not hasattr(text, "linear_num_value_heads"):
+        return 0
+    per_layer = text.linear_num_value_heads * text.linear_key_head_dim * text.linear_value_head_dim
+    return int(text.layer_types.count("linear_attention") * per_layer)
 
 
 def estimate_builtin_sampler(config: Any, compute: torch.dtype, free: float) -> dict[str, float]:

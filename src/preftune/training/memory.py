@@ -36,7 +36,7 @@ from preftune.models.cpu.layers import use_memory_efficient_layers
 from preftune.models.load import ModelSource, locate_model, read_config
 from preftune.models.open import build_meta_model
 from preftune.models.policy import LanguageModel, RewardModel
-from preftune.sampling.engine import choose_cache_bytes
+from preftune.sampling.cache_budget import choose_cache_bytes
 from preftune.training.inference_memory import (
     FP32_BYTES,
     VLLM_ASLEEP_BYTES,
@@ -253,8 +253,11 @@ def _add_builtin_sampler(
     sampling = estimate_builtin_sampler(config, compute, available - resident)
     is_trained = config.lora is None
     copies: float = estimate_head_copy_bytes(read_architecture(config.model), compute, trained=is_trained)
-    if is_trained and compute != torch.float32:
+    merges = not is_trained and config.lora.base != "nf4" and getattr(config.rollout, "merge_adapter", False)
+    if merges or (is_trained and compute != torch.float32):
         copies += size["linear"] * compute.itemsize
+    elif not is_trained and compute != torch.float32:
+        copies += size["trained"] * compute.itemsize
     if copies:
         sampling["copy for sampling"] = copies
     return replace(estimate, sampling=sampling)
