@@ -56,6 +56,7 @@ nav:
       - reference/figures.md
       - reference/scorecard.md
       - reference/feedback.md
+      - reference/privacy.md
       - reference/team-chat.md
       - reference/serving.md
       - reference/http-api.md

@@ -71,7 +71,7 @@ def find_responses_with_gradient(records: Sequence[TokenizedRecord], *, only_adv
 
     With `only_advantages`, the loss is a multiple of the advantages, so one of these must also differ from 0.
     """
-    counted = np.stack([record.weights for record in records]) > 0
+    counted = np.array([record.weights for record in records]) > 0
     if not only_advantages:
         return counted
     has_advantage = [[values.any() for values in record.token_values["advantages"]] for record in records]
