@@ -73,7 +73,7 @@ def test_the_score_is_the_share_of_followed_instructions(with_embedder):
         (TASK.lower(), "nothing_new"),
         (f"{GOOD} " * 6, "loop"),
         ("black holes are made of matter that has collapsed under its own weight.", "off_topic"),
-        (f"{TASK.lower()} the leaves turn red in autumn because their pigment fades.", "off_topic"),
+        (f"{TASK.lower()} leaves turn red in autumn and earthquakes are measured daily.", "off_topic"),
         ("i'm sorry but i can't help with baking bread or provide that information.", "refusal"),
     ],
 )
