@@ -184,7 +184,8 @@ def _open_reply(request: dict[str, Any], model: _LoadedModel, write: Callable[[s
             if tools and constraint is None:  # the model was not trained on this format
                 constraint = OutputConstraint(functions=[tool["function"] for tool in tools])
             tools = ()
-    penalties = {name: request.get(f"{name}_penalty") or 0.0 for name in ("frequency", "presence")}
+    frequency = request.get("frequency_penalty") or 0.0
+    presence = request.get("presence_penalty") or 0.0
     return ReplyStream(
         model.batcher.model,
         model.tokenizer,
@@ -193,7 +194,7 @@ def _open_reply(request: dict[str, Any], model: _LoadedModel, write: Callable[[s
         write,
         tools=tools,
         chat_template_kwargs=request.get("chat_template_kwargs"),
-        penalties=partial(apply_penalties, **penalties) if any(penalties.values()) else None,
+        penalties=partial(apply_penalties, frequency=frequency, presence=presence) if frequency or presence else None,
         compile_grammar=partial(model.grammars.compile, constraint) if constraint else None,
     )
 

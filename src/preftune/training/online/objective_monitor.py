@@ -30,7 +30,7 @@ class ObjectiveMonitor:
 
     def observe(self, kept: Sequence[Example], sampled: Sequence[Example], passes: Sequence[float]) -> dict[str, float]:
         """Return the metrics of the scored groups that are trained on. `sampled` includes the dropped ones."""
-        metrics = {}
+        metrics: dict[str, float] = {}
         for objective, extraction, passes_made in zip(self.objectives, self._extraction, passes, strict=True):
             examples = objective.select(kept)
             own = {"prompts": float(len(examples)), "passes": passes_made}
