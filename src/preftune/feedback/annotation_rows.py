@@ -101,7 +101,7 @@ class Annotation(NamedTuple):
     is_outdated: bool = False
     """Whether it was made under an older version of the guideline."""
     is_from_chat: bool = False
-    """Whether the item may hold an end user's text. Personal data in it is masked."""
+    """Whether the item may hold an end user's text."""
 
     @property
     def texts(self) -> list[str]:
@@ -114,10 +114,12 @@ class Annotation(NamedTuple):
         return [model for _, model in self.item.responses]
 
 
-def load_valid_annotations(engine: Engine, task: str | None = None) -> tuple[list[Annotation], Counter[str]]:
+def load_valid_annotations(
+    engine: Engine, task: str | None = None, *, masked: bool = True
+) -> tuple[list[Annotation], Counter[str]]:
     """Load the annotations that count, and the number of excluded ones by reason.
 
-    `task` is a task name; None selects all tasks.
+    `task` is a task name; None selects all tasks. `masked` masks the personal data in items from end users' chats.
     """
     of_task = true() if task is None else tasks.c.name == task
     context_columns = (
@@ -177,7 +179,11 @@ def load_valid_annotations(engine: Engine, task: str | None = None) -> tuple[lis
             is_verdict=row.state == VERDICT,
             is_outdated=bool(guideline.text.strip()) and (row.guideline or 0) < guideline.id,
         )
-        valid.append(_mask_annotation(annotation, team_values) if row.item in chat_items else annotation)
+        if row.item in chat_items:
+            annotation = annotation._replace(is_from_chat=True)
+            if masked:
+                annotation = _mask_annotation(annotation, team_values)
+        valid.append(annotation)
     return valid, excluded
 
 
@@ -187,7 +193,6 @@ def _mask_annotation(annotation: Annotation, team_values: Set[str]) -> Annotatio
         item=mask_item(item, team_values),
         value=annotation.value and mask_annotation_value(annotation.value, item, team_values),
         comment=annotation.comment and mask_copied_values(annotation.comment, item, team_values),
-        is_from_chat=True,
     )
 
 

@@ -33,10 +33,12 @@ UNFIT_REASON = "the prompt has images or tool calls, or the answer is empty or t
 NO_PREFERENCE_REASON = "no response was preferred over another"
 
 
-def build_exchange_records(engine: Engine, since: float = 0.0) -> tuple[list[Example], Counter[str]]:
+def build_exchange_records(
+    engine: Engine, since: float = 0.0, *, masked: bool = True
+) -> tuple[list[Example], Counter[str]]:
     """Return the records of the feedback given after `since`, and the number of unused exchanges by reason.
 
-    Each record's `meta["exchanges"]` has the ids of the exchanges that it was built from. Personal data is masked.
+    Each record's `meta["exchanges"]` has the ids of the exchanges that it was built from. `masked` masks personal data.
     """
     is_new = exchanges.c.updated > since
     replaced = select(exchanges.c.regenerates).where(is_new)
@@ -61,7 +63,9 @@ def build_exchange_records(engine: Engine, since: float = 0.0) -> tuple[list[Exa
     project = get_project_id(engine)
     records = []
     for group in _group_by_question(sorted([*reviewed, *capped], key=lambda exchange: exchange.id)):
-        record = _build_record([mask_exchange(exchange, team_values) for exchange in group], project)
+        if masked:
+            group = [mask_exchange(exchange, team_values) for exchange in group]
+        record = _build_record(group, project)
         if record is not None:
             records.append(record)
             continue

@@ -67,15 +67,16 @@ def build_training_records(
     own_answers: bool = False,
     newest_guideline: bool = False,
     without_chats: bool = False,
+    masked: bool = True,
 ) -> tuple[list[Example], Counter[str]]:
     """Return the training records of a project or of one task, and the number of unused annotations by reason.
 
     Votes from before/after comparisons of a model trained here are excluded unless `own_answers` is set or `task` names
     them: the next model would learn its predecessor's mistakes. With `newest_guideline`, votes made under an older
-    guideline are excluded too. Without `task`, the end users' feedback on logged exchanges is included, with its
-    personal data masked. `without_chats` leaves out everything that holds end users' text.
+    guideline are excluded too. Without `task`, the end users' feedback on logged exchanges is included.
+    `without_chats` leaves out everything that holds end users' text, and `masked` masks the personal data in it.
     """
-    valid, unused = load_valid_annotations(engine, task)
+    valid, unused = load_valid_annotations(engine, task, masked=masked)
     if without_chats:
         valid = [annotation for annotation in valid if not annotation.is_from_chat]
     kept = []
@@ -89,7 +90,7 @@ def build_training_records(
             kept.append(annotation)
     examples, dropped = aggregate_annotations(kept, aggregate)
     if task is None and not without_chats:
-        from_users, ignored = build_exchange_records(engine)
+        from_users, ignored = build_exchange_records(engine, masked=masked)
         examples += from_users
         dropped += ignored
     return examples, unused + dropped + filtered
@@ -188,7 +189,7 @@ def parse_aggregation(name: str, where: str) -> Aggregate:
     )
 
 
-def read_project(place: str) -> list[Example]:
+def read_project(place: str, *, masked: bool = True) -> list[Example]:
     """Load a project's annotations as training records, and write their images to the cache.
 
     `place` is the project's folder or URL, optionally followed by an aggregation method and any of `EXPORT_OPTIONS`,
@@ -201,7 +202,7 @@ def read_project(place: str) -> list[Example]:
     aggregate = parse_aggregation(next((word for word in options if word not in EXPORT_OPTIONS), "soft"), project)
     engine = open_existing_database(project)
     flags = {word: True for word in options if word in EXPORT_OPTIONS}
-    examples, unused = build_training_records(snapshot_database(engine), None, aggregate, **flags)
+    examples, unused = build_training_records(snapshot_database(engine), None, aggregate, masked=masked, **flags)
     if not examples and unused[OWN_ANSWERS_REASON]:
         fix = "To learn from them all the same, write #own_answers behind the project."
         raise UserError("all votes here are about answers of a model that was trained here", where=project, fix=fix)
@@ -214,6 +215,11 @@ def read_project(place: str) -> list[Example]:
         if isinstance(resolved, Example):
             usable.append(resolved)
     return usable
+
+
+def read_unmasked_project(place: str) -> list[Example]:
+    """Load a project's records as releases without masking did. Only for resuming the runs that they began."""
+    return read_project(place, masked=False)
 
 
 AggregatedItem = tuple[tuple[Response, ...], tuple[records.Comparison, ...]] | str

@@ -39,6 +39,8 @@ TABLE_SUFFIXES = (".csv", ".tsv", *WORKBOOK_SUFFIXES)
 """Files with a header row."""
 SOURCES = {"feedback": "preftune.feedback.export:read_project"}
 """Sources other than files: maps the prefix in `feedback:FOLDER` to a function from the rest to records."""
+LEGACY_SOURCES = {"feedback": "preftune.feedback.export:read_unmasked_project"}
+"""The same for sources that gave other records in earlier releases."""
 _ARCHIVE_SUFFIXES = (".zip", ".tar", ".gz", ".tgz", ".bz2", ".xz", ".zst", ".7z", ".rar")
 BUNDLED_PREFIX = "sample:"
 _MAX_NAMES_SHOWN = 20
@@ -99,6 +101,29 @@ def hash_sources(files: Sequence[DataSource]) -> str:
             size += len(chunk)
         digest.update(f"|{size}|".encode())
     return digest.hexdigest()
+
+
+def restore_legacy_sources(files: list[DataSource], recorded_hash: str) -> list[DataSource]:
+    """Return the sources as an earlier release read them if a resumed run began with exactly that, or else `files`."""
+    has_legacy_form = any(_split_legacy_source(file.name) for file in files)
+    if not has_legacy_form or hash_sources(files) == recorded_hash:
+        return files
+    legacy = list(map(_to_legacy_source, files))
+    return legacy if hash_sources(legacy) == recorded_hash else files
+
+
+def _split_legacy_source(name: str) -> tuple[str, str] | None:
+    """Return the name of a source's legacy reader and its argument, or None if it has none."""
+    word, colon, place = name.partition(":")
+    return (LEGACY_SOURCES[word], place) if colon and word in LEGACY_SOURCES else None
+
+
+def _to_legacy_source(file: DataSource) -> DataSource:
+    found = _split_legacy_source(file.name)
+    if found is None:
+        return file
+    reader, place = found
+    return _records_source(file.name, resolve_name(reader)(place))
 
 
 def _resolve_source(source: str | Path, merge_splits: bool) -> Iterator[DataSource]:

@@ -22,7 +22,7 @@ from preftune.data.dataset import (
 )
 from preftune.data.formats.dialogues import join_related_rows
 from preftune.data.formats.file_rows import SourceRow
-from preftune.data.formats.files import DataSource, hash_sources, resolve_sources
+from preftune.data.formats.files import DataSource, hash_sources, resolve_sources, restore_legacy_sources
 from preftune.data.formats.grouping import find_best_responses, group_ranked_rows, is_outscored
 from preftune.data.formats.identity import describe_rankings, hash_records, merge_ranked_rows, prompt_key, record_id
 from preftune.data.formats.legacy import LEGACY_REVISION, REVISION
@@ -202,7 +202,7 @@ def read(
     `read_as` (`Dataset.read_as`) makes files be read the same way as before.
     `revision` is that of the readers, for runs that were started before `read_as` was stored.
     `facts` are documents for retrieval (RAG): the passages for each question are added to its system turn.
-    `recorded_hashes` are those of a resumed run's inputs, which select the retrieval method that it began with.
+    `recorded_hashes` are those of a resumed run's inputs, which select the masking and retrieval that it began with.
     Raises UserError if a source cannot be read, if more rows are unusable than `on_error` allows, or if none is usable.
     """
     if on_error not in get_args(OnError):
@@ -215,6 +215,10 @@ def read(
     revision = min([revision, *stored_revisions])
     is_legacy = revision == LEGACY_REVISION
     files = resolve_sources(source, merge_splits=is_legacy)
+    given = [source] if isinstance(source, str | Path | DataSource) else source
+    name = ", ".join(part.name if isinstance(part, DataSource) else str(part) for part in given)
+    if recorded_hashes and name in recorded_hashes:
+        files = restore_legacy_sources(files, recorded_hashes[name])
     parts: list[tuple[str, Dataset]] = []
     for file in files:
         remaining = None
@@ -232,8 +236,6 @@ def read(
             where=", ".join(file.name for file in files[:3]),
             fix=" ".join(notices) or "Check the file",
         )
-    given = [source] if isinstance(source, str | Path | DataSource) else source
-    name = ", ".join(part.name if isinstance(part, DataSource) else str(part) for part in given)
     dataset = replace(concatenate_datasets([part for _, part in parts]), hashes={name: hash_sources(files)})
     _require_usable(dataset, on_error)
     if prompts:
