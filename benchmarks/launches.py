@@ -1,23 +1,24 @@
-"""Counts a micro-batch's GPU kernel launches, syncs and bytes without a GPU, and compares memory with `preftune plan`.
+"""Counts the GPU kernel launches and synchronizations of a micro-batch and of a decoding step, without a GPU.
 
-python -m benchmarks.launches [--memory]
+python -m benchmarks.launches
 
-Models have the shapes of real ones and no data.
+Training uses models with the shapes of real ones and no data. Decoding uses a narrow one: its counts do not depend on
+the width.
 """
 
 from __future__ import annotations
 
-import argparse
-import gc
-import weakref
+import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import numpy as np
+import peft
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -25,29 +26,24 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._pytree import tree_leaves
 from transformers import AutoModelForCausalLM
 
-from benchmarks.gpu import LARGE, planned
+from benchmarks.gpu import LARGE
 from benchmarks.gpu_models import PAIRS, PROMPT, Place, architecture, learner_of, pairs, random_model
 from benchmarks.hardware_page import SHAPES
+from preftune.config.run import LoraConfig
 from preftune.data.packing.tokenized_record import TokenizedRecord
 from preftune.distributed.world import Processes
 from preftune.methods import METHODS
-from preftune.models import attention, fused
+from preftune.models.open import open_policy
+from preftune.sampling.engine import LocalEngine
+from preftune.sampling.sampling import SamplingParams
 from preftune.training.fsdp import load_distributed_model
 from preftune.training.learner import Learner, LearningRateSchedule
 from preftune.training.online.learner import ActorCritic, OnlineLearner
 from preftune.training.optimizer import make_optimizer
-from tests import second_device as device
+from tests import tiny
+from tests.rehearsal.syncs import LaunchCounter, Work, counting_device, record_decoding_steps
 
 aten = torch.ops.aten
-NO_KERNEL = {
-    aten._unsafe_view,
-    aten.empty,
-    aten.empty_like,
-    aten.new_empty,
-    aten.empty_strided,
-    aten.lift_fresh,
-    aten._local_scalar_dense,
-}
 ROWS_ONLY = {
     aten.embedding,
     aten.index_select,
@@ -122,8 +118,7 @@ CASES = {
 }
 FEW = (2, 3)
 """Layers of the models whose kernels are counted: each further layer adds the same."""
-SHORT_AND_WHOLE = (2, 4, 32)
-"""Layers of the models whose memory is counted."""
+DECODED_RESPONSES, DECODED_TOKENS = 8, 12
 
 
 def size(tensor: Tensor) -> int:
@@ -134,94 +129,23 @@ def size(tensor: Tensor) -> int:
     return numbers * tensor.element_size()
 
 
-class Count:
-    """Running totals of kernels, bytes and tensor memory. Operations inside a compiled kernel are not counted."""
+class TrafficCounter(LaunchCounter):
+    """Also counts the bytes that kernels read and write."""
 
-    def __init__(self) -> None:
-        self.kernels = self.bytes = self.memory = self.peak = 0
-        self.inside = False
-        self.storages: dict[int, int] = {}
+    bytes = 0
 
-    def watch(self, operation: Any, arguments: Any, result: Any) -> None:
-        """Count an operation of the device."""
-        name = operation.overloadpacket
-        if not self.inside:
-            self.hold(result)
-        if not (self.inside or operation.is_view or name in NO_KERNEL):
-            read, written = (
-                [x for x in tree_leaves(tensors) if isinstance(x, Tensor)] for tensors in (arguments, result)
-            )
-            self.add(*(read[1:] + written if name in ROWS_ONLY else read), *written)
+    def on_operation(self, operation: Any, arguments: Any, result: Any) -> None:
+        if operation.overloadpacket in ROWS_ONLY:
+            arguments = [_list_tensors(arguments)[1:], result]
+        super().on_operation(operation, arguments, result)
 
-    def hold(self, result: Any) -> None:
-        """Track the memory of new tensors until they are freed."""
-        for tensor in tree_leaves(result):
-            if (
-                isinstance(tensor, Tensor)
-                and (key := (storage := tensor.untyped_storage())._cdata) not in self.storages
-            ):
-                self.storages[key] = storage.nbytes()
-                self.memory += storage.nbytes()
-                self.peak = max(self.peak, self.memory)
-                weakref.finalize(storage, self.drop, key)
-
-    def drop(self, key: int) -> None:
-        """Record that a tensor's memory was freed."""
-        self.memory -= self.storages.pop(key)
-
-    def add(self, *tensors: Tensor) -> None:
-        """Count one kernel that reads or writes these tensors."""
-        self.kernels += 1
-        self.bytes += sum(map(size, tensors))
-
-    def compiled(self, function: Callable[..., Any], **options: Any) -> Callable[..., Any]:
-        """Replace torch.compile: count the function as one kernel, and its backward pass as another."""
-        if function.__name__ == "flex_attention":
-            return lambda q, k, v, *more, **named: _Kernel.apply(self, _shapes_of_attention, q, k, v)
-        return lambda *arguments: _Kernel.apply(self, function, *arguments)
+    def on_kernel(self, read: list[Any], written: list[Any]) -> None:
+        super().on_kernel(read, written)
+        self.bytes += sum(map(size, _list_tensors([read, written])))
 
 
-COUNT = Count()
-"""Shared by all models, because compiled functions are created only once."""
-
-
-def _shapes_of_attention(q: Tensor, k: Tensor, v: Tensor) -> Tensor:
-    return q * (k.mean() + v.mean())
-
-
-LINEAR = (fused.scaled_sum.__wrapped__, fused.rotated.__wrapped__)  # type: ignore[attr-defined]
-"""Functions whose gradients do not need their inputs."""
-
-
-class _Kernel(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: Any, count: Count, function: Callable[..., Tensor], *arguments: Any) -> Tensor:
-        with mock.patch.object(count, "inside", True):
-            out = function(*arguments)
-            shapes = [torch.empty_like(x) if isinstance(x, Tensor) else x for x in arguments]
-        ctx.count, ctx.function, ctx.arguments = count, function, shapes
-        if function in LINEAR:
-            ctx.kept = ()
-        else:
-            ctx.kept = (arguments, out.detach() if function is _shapes_of_attention else None)
-        count.hold(out)
-        count.add(*(x for x in arguments if isinstance(x, Tensor)), out)
-        return out
-
-    @staticmethod
-    def backward(ctx: Any, grad: Tensor) -> tuple[Any, ...]:
-        needed = ctx.needs_input_grad[2:]
-        with mock.patch.object(ctx.count, "inside", True), torch.enable_grad():
-            arguments = [
-                x.detach().requires_grad_(n) if isinstance(x, Tensor) else x
-                for x, n in zip(ctx.arguments, needed, strict=True)
-            ]
-            trained = [x for x, n in zip(arguments, needed, strict=True) if n]
-            grads = torch.autograd.grad(ctx.function(*arguments), trained, grad)
-        ctx.count.add(grad, *(x for x in arguments if isinstance(x, Tensor)), *grads)
-        ctx.count.hold(grads)
-        left = iter(grads)
-        return None, None, *(next(left) if n else None for n in needed)
+def _list_tensors(values: Any) -> list[Tensor]:
+    return [value for value in tree_leaves(values) if isinstance(value, Tensor)]
 
 
 @contextmanager
@@ -232,28 +156,59 @@ def with_layers(name: str, layers: int) -> Iterator[None]:
         yield
 
 
-def microbatch(case: Case, layers: int) -> tuple[int, int, int]:
+def count_microbatch(case: Case, layers: int) -> tuple[int, int, int]:
     """Return the kernels, syncs and bytes that a step's second micro-batch adds, with `layers` layers."""
-    gpus = (device.NAME,)
-    with (
-        with_layers(case.model, layers),
-        device.second_device(data=False, watch=COUNT.watch) as place,
-        mock.patch.multiple(attention, GPUS=gpus, _shared_memory=lambda device: 2**20),
-        mock.patch.multiple(fused, GPUS=gpus, _failure=lambda device: ""),
-        mock.patch.object(torch, "compile", COUNT.compiled),
-    ):
-        gc.collect()
-        COUNT.memory = COUNT.peak = 0  # ignore memory left by an earlier model
-        where, totals = Place(place, torch.bfloat16, tiny=False), []
+    counter = TrafficCounter()
+    totals = []
+    with with_layers(case.model, layers), counting_device(counter, data=False) as device:
+        where = Place(device, torch.bfloat16, tiny=False)
         learner = case.learner(where)
         for batches in (1, 1, 2):  # the first step also allocates state that later steps reuse
-            before = COUNT.kernels, len(device.WAITS), COUNT.bytes
+            work_before, bytes_before = counter.total, counter.bytes
             learner.step(case.records(batches, where), 0)
-            totals.append(
-                [now - then for now, then in zip((COUNT.kernels, len(device.WAITS), COUNT.bytes), before, strict=True)]
-            )
-    kernels, waits, moved = (two - one for one, two in zip(*totals[1:], strict=True))
-    return kernels, waits, moved
+            totals.append((*counter.since(work_before), counter.bytes - bytes_before))
+    kernels, syncs, moved = (two - one for one, two in zip(*totals[1:], strict=True))
+    return kernels, syncs, moved
+
+
+def count_decoding(layers: int, *, lora: bool) -> dict[str, Work]:
+    """Return the work of a typical decoding step, of one in which a response ends, and of one of `generate`."""
+    counter = LaunchCounter()
+    adapter = LoraConfig.model_validate({}) if lora else None
+    prompts = [list(range(10, 30)), list(range(40, 60))]
+    with tempfile.TemporaryDirectory() as folder, counting_device(counter) as device:
+        tiny.save(Path(folder), num_hidden_layers=layers)
+        plain: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.bfloat16)
+        if adapter is not None:
+            plain = peft.get_peft_model(plain, peft.LoraConfig(r=adapter.rank, target_modules="all-linear"))
+        ids = torch.tensor(prompts).to(device)
+        options = {"do_sample": True, "top_k": 0, "max_new_tokens": 4, "min_new_tokens": 4}
+        with record_decoding_steps(counter) as theirs:
+            plain.to(device).generate(input_ids=ids, attention_mask=torch.ones_like(ids), **options)
+        policy = open_policy(folder, compute=torch.bfloat16, device=device, lora=adapter, frozen=not lora)
+        engine = LocalEngine(policy, turn_ends=frozenset(range(0, 320, 12)))
+        with record_decoding_steps(counter) as ours:
+            list(engine.generate(prompts, DECODED_RESPONSES // len(prompts), SamplingParams(DECODED_TOKENS)))
+    return {
+        "Preftune": min(work for work, has_ended in ours[1:] if not has_ended),
+        "a response ends": max((work for work, has_ended in ours[1:] if has_ended), key=lambda work: work.syncs),
+        "`generate`": theirs[-1][0],
+    }
+
+
+def extrapolate(few: Sequence[int], more: Sequence[int], layers: int) -> list[int]:
+    """Return the counts of a model with `layers` layers, from those of two models with `FEW`."""
+    return [a + (b - a) * (layers - FEW[0]) // (FEW[1] - FEW[0]) for a, b in zip(few, more, strict=True)]
+
+
+def print_decoding_table() -> None:
+    """Print the work of a decoding step with 32 layers."""
+    print("| a decoding step | kernels | syncs |\n| --- | --- | --- |")
+    for lora in (False, True):
+        few, more = (count_decoding(layers, lora=lora) for layers in FEW)
+        for name in few:
+            kernels, syncs = extrapolate(few[name], more[name], 32)
+            print(f"| {name}{', LoRA' if lora else ''} | {kernels:,} | {syncs} |", flush=True)
 
 
 def travelling(microbatches: int, *, each: bool) -> dict[str, int]:
@@ -287,15 +242,12 @@ def travelling(microbatches: int, *, each: bool) -> dict[str, int]:
 
 def main() -> None:
     """Print the tables."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--memory", action="store_true", help="count memory, too, which takes longer")
-    options = parser.parse_args()
-    print("| a micro-batch of | kernels | waits | GB read and written |\n| --- | --- | --- | --- |")
+    print_decoding_table()
+    print("\n| a micro-batch of | kernels | syncs | GB read and written |\n| --- | --- | --- | --- |")
     for title, case in CASES.items():
-        few, more = (microbatch(case, layers) for layers in FEW)
-        further = SHAPES[case.model]["sizes"][2] - FEW[0]
-        kernels, waits, moved = (a + (b - a) * further // (FEW[1] - FEW[0]) for a, b in zip(few, more, strict=True))
-        print(f"| {title} | {kernels:,} | {waits} | {moved / 1e9:.0f} |", flush=True)
+        few, more = (count_microbatch(case, layers) for layers in FEW)
+        kernels, syncs, moved = extrapolate(few, more, SHAPES[case.model]["sizes"][2])
+        print(f"| {title} | {kernels:,} | {syncs} | {moved / 1e9:.0f} |", flush=True)
     with torch.device("meta"):
         whole = AutoModelForCausalLM.from_config(architecture(LARGE, tiny=False)).num_parameters()
     small = random_model(LARGE, Place(torch.device("cpu"), torch.bfloat16, tiny=True)).hf.num_parameters()
@@ -306,15 +258,6 @@ def main() -> None:
     for each in (True, False):
         sent = {what: size / small * whole / 1e9 for what, size in travelling(TOGETHER, each=each).items()}
         print(f"| sync_each_microbatch={str(each).lower()} | {sent['weights']:.0f} | {sent['gradients']:.0f} |")
-    if not options.memory:
-        return
-    print("\n| Llama-3.1-8B | layers | counted, GB | planned, GB |\n| --- | --- | --- | --- |")
-    for trains, lora in (("LoRA", True), ("all weights", False)):
-        for layers in SHORT_AND_WHOLE:
-            microbatch(Case(LARGE, lora=lora), layers)
-            with with_layers(LARGE, layers):
-                expected = planned(LARGE, Place(torch.device("cuda"), torch.bfloat16, tiny=False), lora=lora)
-            print(f"| {trains} | {layers} | {COUNT.peak / 1e9:.1f} | {expected / 1e9:.1f} |", flush=True)
 
 
 if __name__ == "__main__":

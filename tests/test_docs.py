@@ -447,7 +447,7 @@ def test_recipes_run_as_they_are_and_explain_every_key(recipe: Path) -> None:
     if isinstance(config, ImageConfig):  # they start from what recipes/shapes.py writes
         assert config.data.path[0].startswith("runs/shapes/")
         return
-    if recipe.name.startswith("gpu-"):  # tests/rehearsal runs them
+    if recipe.name.startswith("gpu-"):  # large models and Hub data
         return
     assert (
         config.model in ("smollm2", "distilgpt2", "sentence-transformers/all-MiniLM-L6-v2") and config.eval_fraction > 0
