@@ -27,7 +27,7 @@ def options(tmp_path):
     return Namespace(
         folder=tmp_path, method="grpo", model="tiny", precision="fp32", prompts=2, responses=4, tokens=6, steps=2, rounds=1, rows=4,
         tokens_per_microbatch=256, max_length=128, checkpointing=False, trl="4",
-        trl_ppo=None, allocators="mimalloc",
+        trl_ppo=None, allocators="mimalloc", kl=0.04, reward="length",
     )  # fmt: skip
 
 
@@ -97,7 +97,7 @@ def test_ppo_is_judged_by_a_reward_model_and_timed_alone_unless_an_older_trl_is_
 def test_the_table_says_what_was_measured(options, capsys, monkeypatch):
     one = lambda seconds: {
         "seconds": [9.0, seconds], "phases": [dict.fromkeys(grpo.PHASES, 2.0), dict.fromkeys(grpo.PHASES, seconds / 4)],
-        "losses": [0.0, 0.0], "scores": [0.5, 0.5], "prompt_tokens": [20, 20], "peak_memory": 10**9 * int(seconds),
+        "losses": [0.0, 0.0], "scores": [0.5, 0.5], "equal_scores": [0.0, 0.0], "prompt_tokens": [20, 20], "peak_memory": 10**9 * int(seconds),
     }  # fmt: skip
     monkeypatch.setattr(grpo, "matmul_rate", lambda precision: 1e9)
     config = tiny.model().config

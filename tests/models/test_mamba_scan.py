@@ -32,7 +32,7 @@ def test_a_short_prompt_beside_a_long_one_hands_its_state_on_undecayed() -> None
     x, dt, b, c = torch.randn(4, 1, layout.tokens, generator=torch.Generator().manual_seed(0))
     a = torch.tensor(-0.3)
 
-    packed = _scan_mamba2(scan_step_by_step, SegmentTree(layout), x, dt, a, b, c)
+    packed = _scan_mamba2(scan_step_by_step, None, SegmentTree(layout), x, dt, a, b, c)
 
     lengths = [prompt + sum(responses) for prompt, responses in layout.records]
     records = zip(*(values.split(lengths, dim=1) for values in (x, dt, b, c)), strict=True)

@@ -102,9 +102,10 @@ def test_only_useful_responses_and_a_sample_are_read(place: Path, tmp_path: Path
     trained = round(54 * (1 - step.metrics["skipped_responses"]))
     assert 0 < trained <= 18
     assert counts["update"] == trained
-    assert counts["policy"] <= 7
-    assert counts["reference"] == step.metrics["metric_sample"] <= 9
+    assert counts["policy"] <= 9
+    assert counts["reference"] == step.metrics["metric_sample"] <= 11
     assert step.metrics["kl_response"] == pytest.approx(0, abs=1e-4)
+    assert step.metrics["reference_perplexity"] == pytest.approx(step.metrics["policy_perplexity"], rel=1e-4)
 
 
 def test_a_second_pass_reuses_the_first_steps_logprobs(place: Path, tmp_path: Path, monkeypatch: Any) -> None:
@@ -132,6 +133,17 @@ def test_a_complete_sample_gives_the_exact_metrics(place: Path, tmp_path: Path) 
         for name, value in expected.metrics.items():
             if not runs.is_timing(name) and name != "skipped_responses":
                 assert step.metrics[name] == pytest.approx(value, rel=2e-3, abs=1e-4), name
+
+
+@pytest.mark.long
+def test_every_step_of_later_passes_has_its_metrics_and_the_exact_clip_fraction(place: Path, tmp_path: Path) -> None:
+    words = ("grpo", *NO_KL, "rollout.prompts=9", "prompts_per_step=2", "method.passes=2", "lr=1e-2")
+    skipping = record_steps(place, tmp_path / "skipping", *words, count=10)
+    complete = record_steps(place, tmp_path / "complete", *words, *EVERYTHING, count=10)
+    assert any(step.metrics["clip_fraction"] for step, _ in complete)
+    for (step, _), (expected, _) in zip(skipping, complete, strict=True):
+        assert step.metrics["clip_fraction"] == pytest.approx(expected.metrics["clip_fraction"], abs=1e-5)
+        assert step.metrics["entropy"] == pytest.approx(expected.metrics["entropy"], rel=0.2)
 
 
 def test_the_sample_represents_every_response_equally() -> None:

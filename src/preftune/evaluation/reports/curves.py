@@ -39,6 +39,8 @@ UNCHARTED_KEYS = {
     "data_gain_prompts",
 }
 """Keys that get no separate chart."""
+POLICY_METRICS = ("entropy", "step_kl", "ratio", "importance", "sampler_gap")
+"""The metrics of online methods that need the policy's forward pass over skipped responses too."""
 REFERENCE_METRICS = ("kl", "kl_response", "kl_response_k3", "reference_perplexity")
 """The metrics of online methods that need the reference model."""
 
@@ -238,7 +240,7 @@ def render_metric_charts(rows: Sequence[MetricsRow], run: str) -> list[CurveChar
 def _explain_curve(curve: CurveSpec, rows: Sequence[MetricsRow]) -> str:
     """Return a chart's explanation, which says if its values are estimates."""
     sampled_rows = [row for row in rows if "metric_sample" in row]
-    if curve.metrics == ("entropy",):  # the update's own pass gives it for the responses that are not skipped
+    if curve.metrics[0] in POLICY_METRICS:  # the update's own pass gives them for the responses that are not skipped
         is_estimate = any(row.get("skipped_responses") for row in sampled_rows)
     else:
         is_estimate = bool(sampled_rows) and curve.metrics[0] in REFERENCE_METRICS

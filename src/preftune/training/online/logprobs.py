@@ -81,9 +81,20 @@ class RolloutPasses:
             trained = find_responses_with_gradient(records, only_advantages=only_advantages)
         else:
             trained = np.ones((len(records), len(records[0].responses)), dtype=bool)
-        generator = np.random.default_rng([self.config.seed, self.rollout, 2])
-        weights = draw_metric_sample(trained, self._first_pass(records), self.config.metric_sample, generator)
+        weights = self._draw_sample(records, trained)
         return ResponseSelection(trained, weights, self._lacks_reference(records) and settings.kl == 0)
+
+    def _draw_sample(self, records: Sequence[TokenizedRecord], trained: np.ndarray) -> np.ndarray:
+        """Return the [G, N] weights of a sample of each step's trained, skipped and masked responses."""
+        kinds = trained + 2 * find_responses_with_gradient(records, only_advantages=False)
+        generator = np.random.default_rng([self.config.seed, self.rollout, 2])
+        share = self.config.metric_sample
+        weights = draw_metric_sample(kinds, self._first_pass(records), share, generator)
+        if self.config.method.passes == 1:
+            return weights
+        # Later passes regroup the prompts, so each prompt needs a sample of its own skipped responses.
+        by_prompt = draw_metric_sample(kinds, [[g] for g in range(len(records))], share, generator, least=1)
+        return np.where(trained, weights, by_prompt)
 
     def add_for_steps(self, records: Sequence[TokenizedRecord], selection: ResponseSelection) -> list[TokenizedRecord]:
         """Add the log-probabilities that the steps read for the selected responses and cannot compute themselves."""

@@ -77,6 +77,12 @@ def compute_reference_metrics(records: Sequence[TokenizedRecord]) -> Metrics:
         metrics = compute_kl_metrics(reference, reference, weights, kl=False)
     else:
         metrics = compute_kl_metrics(logprobs, reference, weights)
+    if REFERENCE_WEIGHTS in known and "sampler_logprobs" in known:
+        # The sampler's log-probabilities cover all responses, so only the difference to them needs an estimate.
+        sampler = pad_token_values(records, "sampler_logprobs")
+        overall = sampler.sum() / build_token_mask(records).sum()
+        difference = ((reference - sampler) * weights).sum() / weights.sum()
+        metrics["reference_perplexity"] = float(np.exp(-float(overall + difference)))
     return {name: value for name, value in metrics.items() if name != "policy_perplexity"}
 
 

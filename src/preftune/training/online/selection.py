@@ -20,8 +20,6 @@ HAS_GRADIENT = "has_gradient"
 """1 on the tokens of responses that are trained on, else 0."""
 LOSS_WEIGHTS = "loss_weights"
 """Each token's weight in the loss of the whole step, including the skipped responses."""
-MIN_SAMPLE = 2
-"""The smallest sample from the trained, and from the skipped responses of a step."""
 
 
 @dataclass(frozen=True)
@@ -79,24 +77,22 @@ def find_responses_with_gradient(records: Sequence[TokenizedRecord], *, only_adv
 
 
 def draw_metric_sample(
-    trained: np.ndarray, groups: Sequence[Sequence[int]], share: float, generator: np.random.Generator
+    kinds: np.ndarray, groups: Sequence[Sequence[int]], share: float, generator: np.random.Generator, least: int = 2
 ) -> np.ndarray:
-    """Return the [G, N] weights of a stratified sample: a `share` of each step's trained and skipped responses.
+    """Return the [G, N] weights of a stratified sample: a `share` of each group's responses of each of the `kinds`.
 
-    A stratum's sample is a run of neighbours from a random start. Every response is equally likely to be in it, and
-    neighbours share the pass over their prompt.
+    A stratum's sample is a run of at `least` so many neighbours from a random start. Every response is equally likely
+    to be in it, and neighbours share the pass over their prompt.
     """
-    weights = np.zeros(trained.size)
-    cells = np.arange(trained.size).reshape(trained.shape)
-    for group in groups:
-        rows = list(group)
-        for stratum in (cells[rows][trained[rows]], cells[rows][~trained[rows]]):
-            if not len(stratum):
-                continue
-            size = min(len(stratum), max(MIN_SAMPLE, math.ceil(share * len(stratum))))
+    weights = np.zeros(kinds.size)
+    cells = np.arange(kinds.size).reshape(kinds.shape)
+    for rows in map(list, groups):
+        for kind in np.unique(kinds[rows]):
+            stratum = cells[rows][kinds[rows] == kind]
+            size = min(len(stratum), max(least, math.ceil(share * len(stratum))))
             start = int(generator.integers(len(stratum)))
             weights[np.roll(stratum, -start)[:size]] = len(stratum) / size
-    return weights.reshape(trained.shape)
+    return weights.reshape(kinds.shape)
 
 
 def split_step(
@@ -107,14 +103,29 @@ def split_step(
     Both carry the token weights of the whole step, which `get_stored_weights` returns, so skipping changes no gradient.
     """
     totals = StepTotals.of(records)
-    weighted = [_with_loss_weights(record, reduction([record], totals)) for record in records]
     trained = get_response_values(records, HAS_GRADIENT) > 0
+    records = add_response_values(records, METRIC_WEIGHTS, _calibrate_metric_weights(records, trained))
+    weighted = [_with_loss_weights(record, reduction([record], totals)) for record in records]
     if not trained.any():
         # A zero gradient is not the same as none: the optimizer still applies its momentum and weight decay.
         sizes = np.array([[len(record.prompt) + len(ids) for ids in record.responses] for record in records])
         trained.flat[sizes.argmin()] = True
     sampled = ~trained & (get_response_values(records, METRIC_WEIGHTS) > 0)
     return list(keep_responses(weighted, trained).values()), list(keep_responses(weighted, sampled).values())
+
+
+def _calibrate_metric_weights(records: Sequence[TokenizedRecord], trained: np.ndarray) -> np.ndarray:
+    """Return [G, N] metric weights with which the sample represents exactly the step's skipped tokens.
+
+    A metric that is 0 on all of those, such as PPO's clip fraction, is then exact.
+    """
+    weights = get_response_values(records, METRIC_WEIGHTS)
+    skipped = ~trained & find_responses_with_gradient(records, only_advantages=False)
+    tokens = np.array([[record.loss_tokens(n) for n in range(len(record.responses))] for record in records])
+    represented = (weights * tokens)[skipped].sum()
+    if represented:
+        weights[skipped] *= tokens[skipped].sum() / represented
+    return weights
 
 
 def get_stored_weights(records: Sequence[TokenizedRecord], totals: StepTotals) -> np.ndarray:
