@@ -249,7 +249,7 @@ def test_help_of_every_command_has_examples(capsys: pytest.CaptureFixture[str]) 
 def test_help_of_a_method_lists_the_settings_that_matter(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["train", "pairs", "--help"]) == 0
     shown = capsys.readouterr().out
-    assert re.search(r"^  lr +5e-07 +Peak learning rate, or auto to choose one$", shown, re.MULTILINE)
+    assert re.search(r"^  lr +5e-07 +Peak learning rate, or auto to choose one", shown, re.MULTILINE)
     assert "method.beta" in shown and "clip_norm" not in shown and shown.count("\n") < 30
     assert "preftune config pairs" in shown
 

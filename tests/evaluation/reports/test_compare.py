@@ -46,7 +46,7 @@ def test_a_run_without_a_metric_keeps_the_others_colours(runs: list[Path], tmp_p
 
     compared = [compare._read_run(folder, folder.name) for folder in (runs[2], runs[0])]
     chart = next(
-        figure.svg for figure in compare._metric_charts(compared) if figure.title == "KL to the reference, training"
+        figure.svg for figure in compare._metric_charts(compared) if figure.title == "KTO's reference point, training"
     )
     assert lines(chart, 2) and not lines(chart, 1), "the reward model has no KL"
 

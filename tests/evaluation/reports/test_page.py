@@ -180,7 +180,7 @@ def test_before_and_after_are_counted_from_the_scores(page):
 
 def test_metrics_that_nobody_foresaw_are_charted_too(page):
     assert "Response length" in page.text
-    for curve in ("Loss of SFT", "Accuracy of Reward model", "KL to the reference of DPO", "Response length of DPO"):
+    for curve in ("Loss of SFT", "Accuracy of Reward model", "KTO's reference point of DPO", "Response length of DPO"):
         assert curve in page.text
 
 
