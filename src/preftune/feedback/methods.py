@@ -167,6 +167,29 @@ def choose_round_method(records: Sequence[Example]) -> MethodSuggestion | None:
     return next((option for option in suggest_methods(records) if option.method in ("dpo", "kto", "sft")), None)
 
 
+def suggest_imitation(records: Sequence[Example]) -> MethodSuggestion | None:
+    """Suggest SFT on the liked answers: a model that did not write them has to learn the task before preferences."""
+    demonstrations = []
+    for record in records:
+        if liked := _list_liked_responses(record):
+            best = replace(liked[-1], label=None, rank=None, score=None)  # a reviewer's correction comes last
+            demonstrations.append(replace(record, responses=(best,), comparisons=()))
+    if not demonstrations:
+        return None
+    return MethodSuggestion("sft", "written answers", "SFT learns to answer as people wrote.", demonstrations)
+
+
+def _list_liked_responses(record: Example) -> list[Response]:
+    pairs = strict_pairs(record)
+    unbeaten = {winner for winner, _ in pairs} - {loser for _, loser in pairs}
+    liked = []
+    for number, response in enumerate(record.responses):
+        is_endorsed = response.label or number in unbeaten or "annotator" in response.meta
+        if is_endorsed and response.label is not False and response.finished:
+            liked.append(response)
+    return liked
+
+
 def _suggest_kto_for_thumbs(records: Sequence[Example], rated: Sequence[Example]) -> MethodSuggestion:
     """Suggest KTO on thumbs and all other feedback: in a pair, the winner counts as good and the loser as bad."""
     rated_ids = {record.id for record in rated}

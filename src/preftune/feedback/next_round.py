@@ -22,8 +22,7 @@ from preftune.config.file import load_config
 from preftune.config.run import RunConfig
 from preftune.data import formats
 from preftune.data.formats.identity import prompt_has_retrieved_context
-from preftune.data.formats.order import strict_pairs
-from preftune.data.records import Example, Response
+from preftune.data.records import Example
 from preftune.errors import UserError
 from preftune.feedback import deployments, images
 from preftune.feedback.ab_test import describe_anonymous_ratings
@@ -38,6 +37,7 @@ from preftune.feedback.methods import (
     choose_round_method,
     project_split_rule,
     split_held_out,
+    suggest_imitation,
 )
 from preftune.feedback.new_items import MODEL_COMPARISON_PREFIX
 from preftune.feedback.promotion import ComparisonOptions, judge_candidate, reopen_undecided_candidate
@@ -156,7 +156,7 @@ def measure_round_progress(
     min_feedback: int = DEFAULT_MIN_FEEDBACK,
 ) -> RoundProgress:
     """Return the feedback for a round from the live model or from `base`, and how much of it is new."""
-    suggest = _suggest_imitation if base else choose_round_method
+    suggest = suggest_imitation if base else choose_round_method
     feedback = load_new_feedback(engine, None if base else live)
     suggestion = suggest(feedback.records)
     # Without this, cron would retrain on a rejected round's data until chance favours a candidate.
@@ -175,29 +175,6 @@ def _is_attempt(model: DeployedModel, live: DeployedModel, base: str, overrides:
     # Earlier releases did not record the settings.
     has_same_settings = details.get("overrides", list(overrides)) == list(overrides)
     return has_same_settings and (bool(base) or model.baseline == live.id)
-
-
-def _suggest_imitation(records: Sequence[Example]) -> MethodSuggestion | None:
-    """Suggest SFT on the liked answers: a model that did not write them has to learn the task before preferences."""
-    demonstrations = []
-    for record in records:
-        if liked := _list_liked_responses(record):
-            best = replace(liked[-1], label=None, rank=None, score=None)  # a reviewer's correction comes last
-            demonstrations.append(replace(record, responses=(best,), comparisons=()))
-    if not demonstrations:
-        return None
-    return MethodSuggestion("sft", "written answers", "SFT learns to answer as people wrote.", demonstrations)
-
-
-def _list_liked_responses(record: Example) -> list[Response]:
-    pairs = strict_pairs(record)
-    unbeaten = {winner for winner, _ in pairs} - {loser for _, loser in pairs}
-    liked = []
-    for number, response in enumerate(record.responses):
-        is_endorsed = response.label or number in unbeaten or "annotator" in response.meta
-        if is_endorsed and response.label is not False and response.finished:
-            liked.append(response)
-    return liked
 
 
 def _assign_folder(engine: Engine, runs: Path, candidate: DeployedModel) -> DeployedModel:
