@@ -318,8 +318,8 @@ def _recorded_read_as(
     return {}
 
 
-def read_data_section(config: DataConfig, **how: bool) -> Dataset:
-    """Read the records of a data section. `how` takes the flags of `read_splits`."""
+def read_data_section(config: DataConfig, **how: Any) -> Dataset:
+    """Read the records of a data section. `how` takes the flags of `read_splits`, and `recorded_hashes`."""
     return _mix_datasets(_read_sets(config, **how), config, "")[0]
 
 

@@ -413,7 +413,8 @@ def read_pretraining(
     if overrides:
         overridden = config.model_copy(update={"data": config.data.model_copy(update=overrides)})
         tokenizer = load_training_tokenizer(source, overridden, resume)
-    data = read_data_section(section.data)
+    manifest = resume.manifest if resume else None
+    data = read_data_section(section.data, recorded_hashes=manifest.data if manifest else None)
     assert SFT.loss is not None
     require_usable_record(SFT, SFT.options(), data.examples, "pretraining.data")
     texts = tokenize_for_loss(
