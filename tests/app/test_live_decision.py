@@ -13,6 +13,8 @@ from starlette.testclient import TestClient
 
 from preftune.app.app import create_app
 from preftune.app.thumbs_chart import lay_out_chart
+from preftune.data.records import Example, Message, Response
+from preftune.evaluation.reports.side_by_side import write_side_by_side
 from preftune.feedback import deployments, thumb_trends
 from preftune.feedback.thumb_trends import Thumb
 from preftune.launch import background
@@ -138,6 +140,36 @@ def test_the_verdict_and_the_next_step_follow_the_thumbs_and_a_rollback(
     new = deployments.promote_candidate(engine)
     page = admin.post("/live/rollback", data={"model": new.id}).text
     assert read_decision(admin)[0] == "old is live." and "new was rolled back." in page
+
+
+def test_the_form_for_a_candidate_starts_from_the_live_system_prompt(admin: TestClient, engine: Engine) -> None:
+    deployments.set_live_model(engine, "owner/old", "old", system_prompt="Be <b>kind</b>.")
+    page = admin.get("/live/new").text
+    assert re.findall(r'name="kind" value="(\w+)" (checked)?', page) == [
+        ("prompt", "checked"),
+        ("endpoint", ""),
+        ("local", ""),
+    ]
+    assert "Be &lt;b&gt;kind&lt;/b&gt;.</textarea>" in page
+    refusal = admin.post("/live/new", data={"kind": "prompt", "system_prompt": "Be <b>kind</b>."})
+    assert refusal.status_code == 400 and "same as the live model" in refusal.text
+
+
+def test_each_answer_is_shown_under_the_model_that_wrote_it(admin: TestClient, engine: Engine, runs: Path) -> None:
+    deployments.set_live_model(engine, "owner/old", "old")
+    candidate = deployments.add_model_as_candidate(engine, "owner/new", "new")
+    folder = deployments.update_details(engine, candidate.id, folder=str(runs / "candidate")).comparison_folder
+    assert folder is not None and admin.get("/live/answers").status_code == 404
+    answers = (Response("**Gladly** <script>"), Response("Go aw", finished=False))
+    records = [Example((Message("user", f"Question {number}?"),), answers, str(number)) for number in range(11)]
+    write_side_by_side(folder, ["new", "old"], records, finished=True)
+    assert 'href="/live/answers"' in admin.get("/live").text
+    first, last = (admin.get("/live/answers", params={"page": page}).text for page in (1, 99))
+    assert re.findall(r"Question (\d+)", first) == list(map(str, range(10)))
+    assert re.findall(r"Question (\d+)", last) == ["10"]
+    of_live, of_candidate = last.split('<div class="live">')[1].split('<div class="candidate">')
+    assert "old</h2>" in of_live and "Go aw" in of_live and "Cut here" in of_live
+    assert "<strong>Gladly</strong> &lt;script&gt;" in of_candidate and "Cut here" not in of_candidate
 
 
 def test_checking_a_candidate_that_is_gone_trains_nothing(admin: TestClient, engine: Engine, runs: Path) -> None:
