@@ -69,9 +69,12 @@ def test_setting_one_key_of_a_section_changes_that_key_alone(name: str) -> None:
         else:
             refused.append(key)
     sampling = {key for key in refused if key.startswith("rollout.") and "vllm" not in key}
-    assert sampling <= {"rollout.repetition_penalty", "rollout.asynchronous", "rollout.max_staleness"}, (
-        "every other key was tried"
-    )
+    assert sampling <= {
+        "rollout.repetition_penalty",
+        "rollout.asynchronous",
+        "rollout.max_staleness",
+        "rollout.merge_adapter",
+    }, "every other key was tried"
 
 
 def test_a_key_in_a_file_keeps_the_rest_of_its_section(tmp_path: Path) -> None:

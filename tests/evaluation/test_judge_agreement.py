@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -248,7 +249,9 @@ def test_what_the_harness_found_becomes_our_figures() -> None:
     assert report.tasks["gsm8k"] == {"version": 3.0, "questions": 75, "sha256": "ab12"}
 
 
-def test_public_benchmarks_are_handed_over(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_public_benchmarks_are_handed_over(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     model = str(tiny.save(tmp_path / "model"))
     command = build_harness_command(model, ["gsm8k", "mmlu"], tmp_path / "out")
     assert (
@@ -258,8 +261,9 @@ def test_public_benchmarks_are_handed_over(tmp_path: Path, capsys: pytest.Captur
     )
     assert "--apply_chat_template" in command and "--confirm_run_unsafe_code" not in command
     assert "--confirm_run_unsafe_code" in build_harness_command(model, ["humaneval"], tmp_path / "out", run_code=True)
-    if run(["evaluate", model, "gsm8k", "--suite", "public"]) == 2:  # not installed here
-        assert "preftune[bench]" in capsys.readouterr().err
+    monkeypatch.setitem(sys.modules, "lm_eval", None)  # as if it were not installed
+    assert run(["evaluate", model, "gsm8k", "--suite", "public"]) == 2
+    assert "preftune[bench]" in capsys.readouterr().err
 
 
 def test_a_model_is_taught_to_judge_without_the_prompts_that_test_it(tmp_path: Path) -> None:

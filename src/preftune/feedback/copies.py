@@ -19,9 +19,8 @@ from preftune.feedback.database import DATABASE_FILE, get_project_id, get_settin
 from preftune.feedback.deployments import list_models
 from preftune.feedback.schema import events
 from preftune.feedback.scrubbing import Erasure, scrub_folders
-from preftune.launch.background import LOCK_FILE as JOB_LOCK_FILE
-from preftune.launch.background import OUTPUT_FILE as JOB_OUTPUT_FILE
 from preftune.runs.directory import CHECKPOINTS, FINAL, is_run_locked
+from preftune.runs.job_files import JOB_LOCK_FILE, JOB_OUTPUT_FILE
 from preftune.runs.manifest import read_manifest
 from preftune.utils.durable import is_locked
 

@@ -32,14 +32,15 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from preftune.errors import UserError
 from preftune.home import cache_home
 from preftune.language import message_from_json, t
+from preftune.runs.job_files import JOB_LOCK_FILE, JOB_OUTPUT_FILE
 from preftune.utils.durable import is_locked, write_atomically
 from preftune.utils.progress import EVENTS_FILE_VARIABLE, TranslatableText, read_events
 from preftune.utils.signals import block_sigint, unblock_sigint
 
 JOB_FILE = "job.json"
-LOCK_FILE = "job.lock"
+LOCK_FILE = JOB_LOCK_FILE
 STOP_FILE = "job.stop"
-OUTPUT_FILE = "job.txt"
+OUTPUT_FILE = JOB_OUTPUT_FILE
 PROGRESS_FILE = "job.told"
 OUTPUT_TAIL_BYTES = 2**15
 """Number of bytes at the end of the output that are shown."""
