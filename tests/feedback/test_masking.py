@@ -6,7 +6,7 @@ import socket
 from pathlib import Path
 
 import pytest
-from sqlalchemy import Engine, update
+from sqlalchemy import Engine, select, update
 
 from preftune.data.records import RETRIEVAL_KEY
 from preftune.feedback import inbox, work
@@ -14,7 +14,7 @@ from preftune.feedback.exchanges import Exchange, get_exchange, record_exchange
 from preftune.feedback.export import build_training_records, serialize_records, write_annotation_table
 from preftune.feedback.new_items import Item, add_items, add_task
 from preftune.feedback.personal_data import mask_text
-from preftune.feedback.schema import exchanges
+from preftune.feedback.schema import exchanges, items
 from tests.feedback.projects import people
 from tests.feedback.test_production_store import log
 
@@ -101,7 +101,7 @@ def test_items_that_an_earlier_release_copied_unmasked_are_masked_in_exports(eng
     task = add_task(engine, inbox.INBOX_TASK, "edit")
     add_items(engine, task, [Item([{"role": "user", "content": "I am jo@example.org"}], [("Hi", "base")])])
     with engine.begin() as connection:
-        connection.execute(update(exchanges).values(review="sent", item=1))
+        connection.execute(update(exchanges).values(review="sent", item=connection.scalar(select(items.c.id))))
     (person,) = people(engine, 1)
     item = work.assign_next_item(engine, person, b"secret")
     assert item is not None and item.user_comment == "Rude"
