@@ -157,7 +157,7 @@ def test_the_form_for_a_candidate_starts_from_the_live_system_prompt(admin: Test
 
 def test_each_answer_is_shown_under_the_model_that_wrote_it(admin: TestClient, engine: Engine, runs: Path) -> None:
     deployments.set_live_model(engine, "owner/old", "old")
-    candidate = deployments.add_model_as_candidate(engine, "owner/new", "new")
+    candidate = deployments.add_model_as_candidate(engine, "owner/new", "new", system_prompt="Be glad.")
     folder = deployments.update_details(engine, candidate.id, folder=str(runs / "candidate")).comparison_folder
     assert folder is not None and admin.get("/live/answers").status_code == 404
     answers = (Response("**Gladly** <script>"), Response("Go aw", finished=False))
@@ -167,6 +167,7 @@ def test_each_answer_is_shown_under_the_model_that_wrote_it(admin: TestClient, e
     first, last = (admin.get("/live/answers", params={"page": page}).text for page in (1, 99))
     assert re.findall(r"Question (\d+)", first) == list(map(str, range(10)))
     assert re.findall(r"Question (\d+)", last) == ["10"]
+    assert re.findall(r"(\w+) answered under its own system prompt", last) == ["new"] and "Be glad." in last
     of_live, of_candidate = last.split('<div class="live">')[1].split('<div class="candidate">')
     assert "old</h2>" in of_live and "Go aw" in of_live and "Cut here" in of_live
     assert "<strong>Gladly</strong> &lt;script&gt;" in of_candidate and "Cut here" not in of_candidate
