@@ -324,7 +324,7 @@ class OnlineSteps:
         for i, record in zip(group, completed, strict=True):
             rollout.records[i] = record
         rollout.metrics.update(monitor.compute_reference_metrics(rollout.records))
-        if self.sampler.sampling.changes_distribution:
+        if self.sampler.sampling.changes_distribution or "metric_sample" not in rollout.metrics:
             rollout.metrics.update(monitor.compute_policy_perplexity(rollout.records))
         if not is_only:
             self.files.save_completed(self.phase.rollout, rollout)
