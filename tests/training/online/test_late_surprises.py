@@ -123,16 +123,14 @@ def test_what_fails_in_the_background_costs_no_step(
     place: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The checkpoint that is due meanwhile is written."""
-    own = RolloutSampler._sample
+    own = RolloutSampler._sample_quietly
 
-    def fails_at_the_third(
-        sampler: RolloutSampler, request: RolloutRequest, policy: Any, *, background: bool = False
-    ) -> Any:
-        if background and request.rollout == 3:
+    def fails_at_the_third(sampler: RolloutSampler, request: RolloutRequest, open_engine: Any) -> Any:
+        if request.rollout == 3:
             raise UserError("the server is gone")
-        return own(sampler, request, policy, background=background)
+        return own(sampler, request, open_engine)
 
-    monkeypatch.setattr(RolloutSampler, "_sample", fails_at_the_third)
+    monkeypatch.setattr(RolloutSampler, "_sample_quietly", fails_at_the_third)
     more = (
         "rollout.asynchronous=true",
         "method.importance_cap=2",
